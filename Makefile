@@ -83,7 +83,7 @@ docs: $(INSTALLED) $(SITE)/ready  ## build the documentation website into site/
 bench kubernetes suites: export PYTHONPATH := $(abspath $(NATIVE))
 bench: COST := $(filter cost,$(ONLY))
 bench: MODULE := $(filter isolation shapes,$(ONLY))
-bench: $(NATIVE)/ready  ## benchmark rusd against etcd 3.7; writes docs/benchmarks.md (ONLY=production, tool, members, replicas, standby or sizing: one section; ONLY=cost BASE=COMMIT: event loop time per request; ONLY=isolation: beside abusive clients; ONLY=shapes: the worst request shapes)
+bench: $(NATIVE)/ready  ## benchmark rusd against etcd 3.7; writes docs/benchmarks.md (ONLY=production, tool, fleet, members, replicas, standby or sizing: one section; ONLY=cost BASE=COMMIT: event loop time per request; ONLY=isolation: beside abusive clients; ONLY=shapes: the worst request shapes)
 	$(BIN)/python -m benchmarks$(if $(MODULE),.$(MODULE))$(if $(COST),.versions $(BASE) $(NATIVE),$(if $(filter-out $(MODULE),$(ONLY)), --only '$(ONLY)')) $(BENCH_ARGS)
 	$(if $(ONLY)$(BENCH_ARGS),,PATH="$$(tests/fetch-etcd 3.7):$$PATH" $(BIN)/python -m benchmarks.archive)
 

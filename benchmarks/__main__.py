@@ -23,6 +23,7 @@ from pathlib import Path
 from benchmarks import (
     apiserver,
     etcd_tool,
+    fleet,
     network,
     read_replicas,
     sizing,
@@ -44,6 +45,7 @@ GROUPS = (
     *apiserver.GROUPS,
     *storage.GROUPS,
     *etcd_tool.GROUPS,
+    *fleet.GROUPS,
     *workloads.GROUPS,
     *three_members.GROUPS,
     *read_replicas.GROUPS,
@@ -182,6 +184,7 @@ def _measure_workload(
 ) -> None:
     label = ", ".join(workload.rows)
     testbed.generators.peak_cpu_fraction = 0.0
+    testbed.cpu_per_request = None
     background = InterferenceMeter()
     try:
         member = testbed.member if len(testbed.members) == 1 else testbed.leader()
@@ -192,8 +195,10 @@ def _measure_workload(
                 f"{name} {subject} {format_value(value, ROWS_BY_NAME[name].unit)}", file=sys.stderr
             )
         results.versions |= testbed.versions
-        if cpu_meter and member.pid == cpu_meter.pid and (times := cpu_meter.cpu_per_request()):
-            results.add_cpu_time(workload.rows[0], subject, times)
+        if cpu_meter and member.pid == cpu_meter.pid:
+            testbed.cpu_per_request = cpu_meter.cpu_per_request()
+        if testbed.cpu_per_request:
+            results.add_cpu_time(workload.rows[0], subject, testbed.cpu_per_request)
     except Exception as error:  # as above
         _record_failure(results, label, subject, error)
     if testbed.generators.peak_cpu_fraction > _GENERATOR_SATURATION:

@@ -13,7 +13,8 @@ from tests.support.certificates import Certificates
 from tests.support.members import Cluster
 
 
-def _require_mutual_tls(testbed: BenchmarkTestbed) -> None:
+def require_mutual_tls(testbed: BenchmarkTestbed) -> None:
+    """Replaces the members with three that require certificates from clients and peers."""
     first = testbed.member
     directory = testbed.member.directory
     certificates = Certificates.generate(directory / "certificates")
@@ -50,7 +51,7 @@ GROUPS: tuple[WorkloadGroup, ...] = (
         no_data,
         (Workload(("apiserver-config-maps", "apiserver-pods"), _measure, meters_cpu=False),),
         members=3,
-        configure=_require_mutual_tls,
+        configure=require_mutual_tls,
         rounds=lambda _: 1,
     ),
 )

@@ -12,8 +12,14 @@ from benchmarks.load import LoadError, command_output
 from benchmarks.testbed import BenchmarkTestbed, Workload, WorkloadGroup, single_row
 from benchmarks.workloads import put_one_key
 
-_PUT = ("put", "--key-size=8", "--val-size=256", "--sequential-keys", "--key-space-size=100000")
-_RANGE = ("range", requests.key("one", 0).decode())
+PUT_ARGUMENTS = (
+    "put",
+    "--key-size=8",
+    "--val-size=256",
+    "--sequential-keys",
+    "--key-space-size=100000",
+)
+RANGE_ARGUMENTS = ("range", requests.key("one", 0).decode())
 
 
 def parse_rate(output: str) -> float:
@@ -27,18 +33,23 @@ def parse_rate(output: str) -> float:
     return float(rate[1])
 
 
+def run_tool(testbed: BenchmarkTestbed, *arguments: str) -> str:
+    """Builds and runs the tool, and returns its report. Raises LoadError."""
+    script = Path(__file__).with_name("build-etcd-tool")
+    program = subprocess.check_output([script], text=True).strip()
+    testbed.versions["etcd's `benchmark`"] = program.rpartition("-v")[2]
+    return command_output([program, *arguments])
+
+
 def _workload(name: str, *arguments: str, serial: bool = False, spread: bool = False) -> Workload:
     """Returns a load on the leader, or `spread` over all members."""
 
     def measure(testbed: BenchmarkTestbed) -> float:
-        script = Path(__file__).with_name("build-etcd-tool")
-        program = subprocess.check_output([script], text=True).strip()
-        testbed.versions["etcd's `benchmark`"] = program.rpartition("-v")[2]
         endpoints = testbed.endpoints_argument if spread else testbed.leader().endpoint
         total = testbed.sizes.tool_requests // (20 if serial else 1)
         clients = () if serial else ("--conns=100", "--clients=1000")
         options = (f"--endpoints={endpoints}", f"--total={total}", *clients)
-        return parse_rate(command_output([program, *arguments, *options]))
+        return parse_rate(run_tool(testbed, *arguments, *options))
 
     return single_row(name, measure, meters_cpu=not spread)
 
@@ -48,12 +59,12 @@ GROUPS: tuple[WorkloadGroup, ...] = (
         "tool",
         put_one_key,
         (
-            _workload("tool-put-1", *_PUT, serial=True),
-            _workload("tool-put-leader", *_PUT),
-            _workload("tool-put-all", *_PUT, spread=True),
-            _workload("tool-range-1", *_RANGE, serial=True),
-            _workload("tool-range", *_RANGE, spread=True),
-            _workload("tool-serializable", *_RANGE, "--consistency=s", spread=True),
+            _workload("tool-put-1", *PUT_ARGUMENTS, serial=True),
+            _workload("tool-put-leader", *PUT_ARGUMENTS),
+            _workload("tool-put-all", *PUT_ARGUMENTS, spread=True),
+            _workload("tool-range-1", *RANGE_ARGUMENTS, serial=True),
+            _workload("tool-range", *RANGE_ARGUMENTS, spread=True),
+            _workload("tool-serializable", *RANGE_ARGUMENTS, "--consistency=s", spread=True),
         ),
         members=3,
         rounds=lambda _: 1,

@@ -294,6 +294,15 @@ ETCD_TOOL: tuple[BenchmarkRow, ...] = (
     ),
 )
 
+FLEET: tuple[BenchmarkRow, ...] = (
+    _cost_row("fleet-get-4", "Get of one cached key, 4 shared connections", "µs"),
+    _cost_row("fleet-put-4", "Put, 4 shared connections", "µs"),
+    _cost_row("fleet-get", "Get of one cached key, a connection per client", "µs", RatioGoal(1.5)),
+    _cost_row("fleet-put", "Put, a connection per client", "µs", RatioGoal(1.5)),
+    _cost_row("fleet-keepalive", "Keep-alive, a connection per client", "µs", RatioGoal(1.5)),
+    _cost_row("fleet-watch", "Watch event, a connection per client", "µs", RatioGoal(1.5)),
+)
+
 SIZING_VALUE_BYTES: Final = 2000
 SIZING_KEYS: Final = {"sizing-100k": 100_000, "sizing-1m": 1_000_000, "sizing-10m": 10_000_000}
 SIZING_COLUMNS: Final = (
@@ -423,5 +432,14 @@ MISSED_GOAL_NOTES: Final[dict[str, str]] = {
 }
 """Why a goal is missed and what was tried, by row. The page shows it only for missed goals."""
 
-ROWS = (*PRODUCTION, *ETCD_TOOL, *ONE_MEMBER, *THREE_MEMBERS, *READ_REPLICAS, *STANDBY, *SIZING)
+ROWS = (
+    *PRODUCTION,
+    *ETCD_TOOL,
+    *FLEET,
+    *ONE_MEMBER,
+    *THREE_MEMBERS,
+    *READ_REPLICAS,
+    *STANDBY,
+    *SIZING,
+)
 ROWS_BY_NAME = {row.name: row for row in ROWS}

@@ -12,6 +12,7 @@ from benchmarks.goals import (
     ETCD_TOOL,
     EVENT_LOOP_GOALS_US,
     EVENT_LOOP_NOTE,
+    FLEET,
     MISSED_GOAL_NOTES,
     ONE_MEMBER,
     PRODUCTION,
@@ -52,8 +53,8 @@ Both servers ran in turn on the same machine, with fsync.
   path and not the storage. The rows with random gets read the whole data set.
 * **Connections** have 16 streams each, unless the row says otherwise. So "64 connections" are 1,024
   requests in flight, which favours rusd's batching.
-* **TLS**: these rows use etcd's default, one port for gRPC and HTTP, which is its slower mode. A
-  get there costs etcd 2.2 to 2.9 times the CPU time that it does with `--listen-client-http-urls`.
+* **TLS**: the fleet rows give etcd `--listen-client-http-urls`. The others use its default, one
+  port for gRPC and HTTP, where a get costs it 2.2 to 2.9 times as much CPU time.
 
 `make bench` generates this page. It runs the members from the [compiled
 build](getting-started/install.md#compiled-and-interpreted-builds), and needs Go, a C compiler and
@@ -64,22 +65,16 @@ build](getting-started/install.md#compiled-and-interpreted-builds), and needs Go
 **These figures come from two cores. rusd's lead shrinks on larger machines, and can reverse:** a
 member has one event loop, and etcd uses every core. No larger machine was measured.
 
-As an estimate, etcd catches up at 3 to 9 cores with a few shared connections, and at 1 to 3 with a
-connection per client. That is etcd's CPU time per request divided by that of rusd's event loop, so
-it assumes that etcd scales perfectly. It rests on one run at commit a9cd1042, outside `make bench`:
-the leader of three members, mutual TLS, and 200 callers of etcd's Go client.
+The table estimates how many cores etcd needs to catch up. That is its CPU time per request in the
+[fleet rows](#fleets), divided by that of rusd's event loop, so it assumes that etcd scales
+perfectly.
+"""
 
-| request | connections | etcd, µs | rusd's event loop, µs | cores to catch up |
-| --- | --- | --- | --- | --- |
-| get | 4 | 129 | 15 | 8.6 |
-| put | 4 | 213 | 47 | 4.5 |
-| Kubernetes update | 4 | 505 | 166 | 3.0 |
-| get | 200 | 224 | 87 | 2.6 |
-| put | 200 | 302 | 138 | 2.2 |
-| watch event | 200 | 83 | 88 | 0.9 |
-| keep-alive | 200 | 58 | 75 | 0.8 |
-
-For list pages of 500 objects it is 2.1 cores, and for locks 1.1.
+_FLEET_METHODOLOGY = """\
+etcd's `benchmark` tool runs 200 Go clients against the leader of three members, with mutual TLS.
+Each has one request in flight. Both servers have `--listen-client-http-urls`, which is etcd's
+faster mode. The figure is the leader's CPU time for 100,000 requests or events, including the TLS
+handshakes. Each keep-alive opens a stream. The watchers all get the same 100 puts per second.
 """
 
 _PRODUCTION_METHODOLOGY = """\
@@ -188,6 +183,7 @@ rate at which it copies a backlog of 100,000 revisions from an idle source.
 _PAGE_SECTIONS = (
     ("production", "Production conditions", PRODUCTION, _PRODUCTION_METHODOLOGY),
     ("tool", "etcd's benchmark tool", ETCD_TOOL, _ETCD_TOOL_METHODOLOGY),
+    ("fleet", "Fleets", FLEET, _FLEET_METHODOLOGY),
     ("members", "One member", ONE_MEMBER, None),
     ("members", "Three members on one machine", THREE_MEMBERS, _METHODOLOGY),
     ("replicas", "Read replicas", READ_REPLICAS, _READ_REPLICA_METHODOLOGY),
@@ -282,6 +278,7 @@ def page(runs: Mapping[str, SectionRun]) -> str:
         *("# Benchmarks: throughput and latency compared with etcd", ""),
         *("![Bar chart of rusd's results relative to etcd's](pictures/benchmarks.svg)", ""),
         _INTRODUCTION,
+        _break_even_table(runs.get("fleet")),
     ]
     for section, heading, rows, methodology in _PAGE_SECTIONS:
         run = runs.get(section)
@@ -294,6 +291,20 @@ def page(runs: Mapping[str, SectionRun]) -> str:
             lines += [*_machine(run), ""]
     lines += ["## Where etcd is ahead", "", "These are all rows with a ratio below 1.", ""]
     return "\n".join([*lines, *_COMPARISON_HEADINGS, *map(_comparison, etcd_ahead(runs)), ""])
+
+
+def _break_even_table(run: SectionRun | None) -> str:
+    lines = [
+        "| request | etcd, µs | rusd's event loop, µs | cores (estimate) |",
+        "| --- " * 4 + "|",
+    ]
+    figures = run.figures if run else BenchmarkResults()
+    for row in FLEET:
+        etcd, rusd = (figures.cpu_per_request(row, subject) for subject in ("etcd", "rusd"))
+        if etcd and rusd:
+            cores = etcd[0] / rusd[1]
+            lines.append(f"| {row.title} | {etcd[0]:.0f} | {rusd[1]:.0f} | {cores:.1f} |")
+    return "\n".join([*lines, ""])
 
 
 def _origin(section: str, run: SectionRun | None) -> str:

@@ -8,6 +8,7 @@ from typing import Any
 
 from benchmarks.goals import (
     ETCD_TOOL,
+    FLEET,
     ONE_MEMBER,
     PRODUCTION,
     READ_REPLICAS,
@@ -20,6 +21,7 @@ from benchmarks.goals import (
 SECTIONS: Mapping[str, tuple[BenchmarkRow, ...]] = {
     "production": PRODUCTION,
     "tool": ETCD_TOOL,
+    "fleet": FLEET,
     "members": (*ONE_MEMBER, *THREE_MEMBERS),
     "replicas": READ_REPLICAS,
     "standby": STANDBY,

@@ -55,6 +55,8 @@ _RANGE_OPTIONS: Final[dict[str, dict[str, Any]]] = {
     "modified lately": {"min_mod_revision": 1 << 40},
     "created early": {"max_create_revision": 3},
 }
+_TIED_FIELDS: Final = {"MOD": "mod_revision", "VERSION": "version"}
+"""Many keys share these, and etcd's sort is not stable. So only the sorted field is compared."""
 _PREFIXES: Final = (b"small/", b"large/", b"queue/")
 
 
@@ -184,7 +186,10 @@ def _read_shapes(oldest: int, newest: int) -> Iterator[_Shape]:
     }
 
     def read(fields: dict[str, Any], moment: str, server: _Server, repeat: int) -> object:
-        return server.call(rpc.RangeRequest(**fields, revision=moments[moment](repeat)))
+        response = server.call(rpc.RangeRequest(**fields, revision=moments[moment](repeat)))
+        if tied := _TIED_FIELDS.get(fields.get("sort_target", "")):
+            return response.count, response.more, [getattr(kv, tied) for kv in response.kvs]
+        return response
 
     def stream(prefix: bytes, moment: str, server: _Server, repeat: int) -> object:
         request = rpc.RangeRequest(**_over(prefix), revision=moments[moment](repeat))

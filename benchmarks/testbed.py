@@ -125,6 +125,8 @@ class BenchmarkTestbed(ProcessCluster[Member]):
         """Helper processes, which are closed with the members."""
         self.versions: dict[str, str] = {}
         """The versions of the other programs that the workloads ran."""
+        self.cpu_per_request: tuple[float, float] | None = None
+        """The result of a workload that meters the CPU itself, as by `RequestCpuMeter`."""
 
     def close(self) -> None:
         """Kills the members and their helper processes."""

@@ -123,6 +123,13 @@ class Member(MemberProcess):
         self.directory.mkdir(parents=True, exist_ok=True)
         self.data_dir, self.log_file = self.directory / "data", self.directory / "log"
         self._scheme = "https" if self.certificates else "http"
+        self._http_url = ""
+
+    def separate_http_port(self) -> None:
+        """Moves the HTTP endpoints to a port of their own. Call it before `start`."""
+        (port,) = free_ports(1)
+        self._http_url = f"{self._scheme}://{self.host}:{port}"
+        self.flags = (*self.flags, "--listen-client-http-urls", self._http_url)
 
     def arguments(self) -> list[str]:
         """Returns the full command line."""
@@ -199,7 +206,7 @@ class Member(MemberProcess):
         if self.certificates is not None:
             handler = urllib.request.HTTPSHandler(context=self.certificates.ssl_context())
             opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), handler)
-        with opener.open(f"{self.client_url}{path}", timeout=5) as response:
+        with opener.open(f"{self._http_url or self.client_url}{path}", timeout=5) as response:
             return bytes(response.read())
 
     def _is_healthy(self) -> bool:

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Iterator
+from functools import lru_cache
 from typing import Final
 
 from google.protobuf.descriptor import Descriptor
@@ -26,9 +27,15 @@ def to_json(descriptor: Descriptor, message: bytes) -> bytes:
 
 def to_json_line(descriptor: Descriptor, message: bytes) -> bytes:
     """Converts a message of a server stream to its line in the response."""
-    is_small = len(message) <= _CHUNK_BYTES
-    parts = [to_json(descriptor, message)] if is_small else to_json_chunks(descriptor, message)
-    return b"".join([b'{"result":', *parts, b"}\n"])
+    if len(message) <= _CHUNK_BYTES:
+        return _to_short_line(descriptor, message)
+    return b"".join([b'{"result":', *to_json_chunks(descriptor, message), b"}\n"])
+
+
+@lru_cache(maxsize=4)
+def _to_short_line(descriptor: Descriptor, message: bytes) -> bytes:
+    """Cached, because the watchers of one range get equal messages, one after the other."""
+    return b'{"result":%b}\n' % to_json(descriptor, message)
 
 
 def to_json_chunks(descriptor: Descriptor, message: bytes) -> Iterator[bytes]:
