@@ -22,9 +22,9 @@ from tests.support.standby.harness import (
 )
 
 
-def run(member: Member, arguments: str, answer: str = "") -> str:
+def run(member: Member, arguments: str, reply: str = "") -> str:
     command = [*rusd_command(), *arguments.split(), f"--endpoints={member.endpoint}"]
-    done = subprocess.run(command, input=answer, capture_output=True, text=True, check=False)
+    done = subprocess.run(command, input=reply, capture_output=True, text=True, check=False)
     return " ".join((done.stdout + done.stderr).split())
 
 
@@ -70,9 +70,9 @@ def test_quota_commands_ask_before_they_put_a_prefix_over_its_limit(
     for key in ("r/a/1", "r/a/2", "r/a/3", "r/b/1"):
         put(member, key)
 
-    def outcome(arguments: str, answer: str = "") -> tuple[bool, bool]:
+    def outcome(arguments: str, reply: str = "") -> tuple[bool, bool]:
         before = call(member, QuotaListRequest()).quotas
-        has_asked = "Proceed" in run(member, f"quota {arguments}", answer)
+        has_asked = "Proceed" in run(member, f"quota {arguments}", reply)
         return has_asked, call(member, QuotaListRequest()).quotas != before
 
     assert outcome("set r/ --each-child --max-keys 3") == (False, True)
