@@ -114,7 +114,7 @@ class GrpcTracer:
         span = self._start_span(path, head, connection)
         if span is None:
             return call
-        return ObservedClient(connection, partial(_end_unary_span, span)), stream_id, head, message
+        return ObservedClient(connection, partial(_end_call_span, span)), stream_id, head, message
 
     def _open_traced_stream(self, method: StreamMethod, stream: ServerStream) -> StreamHandler:
         span = self._start_span(method.path.encode(), stream.head, stream.connection)
@@ -158,8 +158,8 @@ def _end_span(span: Span, code: int, message: str = "") -> None:
     span.end()
 
 
-def _end_unary_span(span: Span, response: bytes | Status) -> None:
-    """Ends a unary call's span with the status of its response."""
+def _end_call_span(span: Span, response: bytes | Status | None) -> None:
+    """Ends a call's span with the status of its response."""
     if isinstance(response, Status):
         _end_span(span, response.code, response.message)
     else:
@@ -182,7 +182,7 @@ class _TracedStream:
     def finish(self, status: Status | None = None) -> None:
         if self.closed or self.final_status is not None:
             return
-        _end_span(self._span, *(status or (Code.OK,)))
+        _end_call_span(self._span, status)
         self._stream.finish(status)
 
     @property

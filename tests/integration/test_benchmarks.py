@@ -77,7 +77,7 @@ def test_each_section_of_the_page_names_its_own_etcd_version() -> None:
         for number, section in enumerate(SECTIONS)
     }
     versions = re.findall(r"^## .*\n\nMeasured against etcd (\S+)", page(runs), re.MULTILINE)
-    assert versions == ["3.0.0", "3.1.0", "3.2.0", "3.2.0", "3.3.0", "3.4.0"]
+    assert versions == ["3.0.0", "3.1.0", "3.2.0", "3.3.0", "3.3.0", "3.4.0", "3.5.0"]
 
 
 @pytest.fixture

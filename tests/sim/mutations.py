@@ -153,7 +153,7 @@ MUTATIONS: Final[dict[str, FunctionMutation]] = {
         "watches-resumed-when-idle",
     ),
     "lagging-watchers-get-a-batch-twice": FunctionMutation(
-        WatchHub._sync_one_batch,
+        WatchHub._send_missed,
         "watcher.next_revision = last_revision + 1",
         "watcher.next_revision = batch.first_revision",
         "crashes-under-load",

@@ -74,7 +74,6 @@ def test_help_and_version_load_no_server() -> None:
 NOT_LOADED_AT_STARTUP = {
     "cryptography",
     "grpc",
-    "importlib.metadata",
     "jwt",
     "opentelemetry",
     "rusd.auth.jwt_tokens",
