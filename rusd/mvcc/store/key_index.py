@@ -16,6 +16,25 @@ in its dictionary.
 """
 
 
+_LONG_KEY_BYTES: Final = 4096
+_LONG_KEY_COPIES: Final = 8
+"""A key of over half a RocksDB block is also in that block's index entry, and perhaps in its file's
+bounds. Flushes and compactions were measured to hold up to this many further copies.
+"""
+
+
+def key_cost(key: bytes) -> int:
+    """Returns the bytes of memory that a live key needs because of its length."""
+    size = len(key)
+    return size if size <= _LONG_KEY_BYTES else size + _LONG_KEY_COPIES * (size - _LONG_KEY_BYTES)
+
+
+def total_key_cost(keys: list[bytes]) -> int:
+    """Returns the sum of `key_cost`."""
+    are_short = max(map(len, keys), default=0) <= _LONG_KEY_BYTES
+    return sum(map(len if are_short else key_cost, keys))
+
+
 class KeyIndex:
     """Maps each existing key to its packed metadata: revisions, version and lease ID.
 

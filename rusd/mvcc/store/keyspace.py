@@ -39,6 +39,7 @@ from rusd.mvcc.store.encoding import (
 from rusd.mvcc.store.errors import CompactedError, FutureRevisionError
 from rusd.mvcc.store.events import read_bulk_delete
 from rusd.mvcc.store.journal import Journal, delete_journal
+from rusd.mvcc.store.key_index import key_cost, total_key_cost
 from rusd.mvcc.store.metadata import (
     COMPACTED_ROW,
     CONSISTENT_INDEX_ROW,
@@ -433,7 +434,7 @@ class Keyspace:
         if old is None:
             replaced = NO_REVISION
             state.insert_sorted_key(key)
-            state.key_bytes += len(key)
+            state.key_bytes += key_cost(key)
         else:
             replaced = self._retire_version(event_row, key, old)
         if lease:
@@ -463,7 +464,7 @@ class Keyspace:
         replaced = NO_REVISION
         if old is not None:
             state.keys.remove(key)
-            state.key_bytes -= len(key)
+            state.key_bytes -= key_cost(key)
             if state.quotas.is_active:
                 state.quotas.record(key, size_in_meta(old), 0)
             state.young_cache.pop(key, None)
@@ -510,7 +511,7 @@ class Keyspace:
         pending.changed_keys += keys
         pending.has_bulk_delete = True
         state.index.remove_all(keys)
-        state.key_bytes -= sum(map(len, keys))
+        state.key_bytes -= total_key_cost(keys)
         for (account, group), (key_count, size) in deletion.usage_changes.items():
             account.add(group, key_count, size)
         for first, last in deletion.contiguous_ranges:

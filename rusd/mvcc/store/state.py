@@ -14,7 +14,7 @@ from rusd.mvcc.store import tombstone_blocks
 from rusd.mvcc.store.backend import Backend, CorruptBackendError, get, new_batch, scan
 from rusd.mvcc.store.disk_reader import DiskReader
 from rusd.mvcc.store.encoding import varint
-from rusd.mvcc.store.key_index import KeyIndex
+from rusd.mvcc.store.key_index import KeyIndex, total_key_cost
 from rusd.mvcc.store.metadata import read_durable_log_position, read_store_metadata
 from rusd.mvcc.store.prefix_quotas import PrefixQuotaTable
 from rusd.mvcc.store.range_counts import RangeCounts
@@ -124,8 +124,8 @@ class KeyspaceState:
             if len(value) == KEY_META_BYTES:
                 self.has_large_values = True
         self.keys = SortedKeys(keys)
-        self.key_bytes = sum(map(len, keys))
-        """The total length of the live keys."""
+        self.key_bytes = total_key_cost(keys)
+        """The `key_cost` of all live keys."""
         self.written_key_bytes = self.key_bytes
         """The same without the pending changes."""
         self.quotas = PrefixQuotaTable(backend.state, self.index, self.keys)

@@ -547,3 +547,16 @@ def test_value_cache_stays_bounded_with_tiny_values(tmp_path: Path) -> None:
     held = [*parts, *(each for part in parts for pair in part.items() for each in pair)]
     harness.engine.close()
     assert sum(map(sys.getsizeof, held)) < 1 << 18
+
+
+def test_long_keys_are_charged_for_their_copies_in_rocksdb(tmp_path: Path) -> None:
+    with closing(KeyspaceHarness(tmp_path)) as harness:
+        harness.execute(PutRequest(key=b"a" * 4000))
+        short_bytes = harness.keyspace.index_bytes
+        harness.execute(PutRequest(key=b"b" * 100_000))
+        assert short_bytes < 5000
+        assert harness.keyspace.index_bytes > 800_000
+        with closing(harness.copy()) as reopened:
+            assert reopened.keyspace.index_bytes == harness.keyspace.index_bytes
+        harness.execute(DeleteRangeRequest(key=b"b" * 100_000))
+        assert harness.keyspace.index_bytes == short_bytes
