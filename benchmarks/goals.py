@@ -386,6 +386,10 @@ _SNAPSHOT_NOTE: Final = (
     "etcd sends its file as it is. rusd reads its events twice to convert them, from the disk if "
     "the kernel has evicted them. Decision 0090 has figures for cached files."
 )
+_FLEET_NOTE: Final = (
+    "With one message per connection, nothing is batched: each pays for its own TLS record and "
+    "system call, and a keep-alive also for opening a stream in Python. Not optimized yet."
+)
 MISSED_GOAL_NOTES: Final[dict[str, str]] = {
     "apiserver-config-maps": (
         "Almost every request is its own log entry, so peer messages, fsyncs and context switches "
@@ -396,9 +400,11 @@ MISSED_GOAL_NOTES: Final[dict[str, str]] = {
         "etcd reads mapped memory on both cores (decision 0022)."
     ),
     "10m-get": (
-        "At a restart, etcd reads its whole file, but rusd not its events table. If the kernel has "
-        "evicted that, the gets read the disk. Decision 0022 has figures for both cases."
+        "If the kernel has evicted the files, the gets read the disk. Decision 0022 has figures "
+        "for both cases."
     ),
+    "fleet-keepalive": _FLEET_NOTE,
+    "fleet-watch": _FLEET_NOTE,
     "10m-snapshot": _SNAPSHOT_NOTE,
     "10m-snapshot-put": _SNAPSHOT_NOTE,
     "put-serial": _SINGLE_PUT_NOTE,

@@ -166,7 +166,8 @@ class SpaceQuotaRecovery:
             self.defragment_if_needed()
         if NOSPACE not in self._alarms:
             return
-        self._compact()
+        if self._quota.excess_bytes() or not self._quota.is_memory_short:  # else it cannot help
+            self._compact()
         if self._quota.excess_bytes():
             if self._needs_defrag:
                 self.defragment_if_needed()

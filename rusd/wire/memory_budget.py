@@ -191,6 +191,8 @@ class MemoryBudget:
 
     def __init__(self, capacity_bytes: int, refusals: Refusals) -> None:
         self.capacity_bytes = capacity_bytes
+        self._granted_bytes = capacity_bytes
+        """The capacity, or after it has shrunk, the least usage since then if that is more."""
         self._max_heap_bytes = capacity_bytes * 5 // 4
         self.refusals = refusals
         self._loop = asyncio.get_running_loop()
@@ -238,7 +240,7 @@ class MemoryBudget:
         return max(self.capacity_bytes // 8, self.max_reservation_bytes - size)
 
     def resize(self, capacity_bytes: int) -> None:
-        """Changes the capacity. What is already reserved stays so."""
+        """Changes the capacity. What is already in use stays so, and closes no connection."""
         self.capacity_bytes = capacity_bytes
         self._update_pressure()
         self.on_usage_changed()
@@ -279,6 +281,7 @@ class MemoryBudget:
 
     def _update_pressure(self) -> None:
         used = self.reserved_bytes + self._measured_bytes
+        self._granted_bytes = max(self.capacity_bytes, min(self._granted_bytes, used))
         self.is_tight = 2 * used > self.capacity_bytes
         self.is_exhausted = used > self.capacity_bytes
         if self.is_tight and self._loop.time() >= self._next_trim_at:
@@ -299,7 +302,7 @@ class MemoryBudget:
         """Resumes the work for which there is room now."""
         self._is_recheck_scheduled = False
         self._measure()
-        excess = self.used_bytes - self.capacity_bytes * 5 // 4
+        excess = self.used_bytes - self._granted_bytes * 5 // 4
         if excess > 0:
             self._close_largest(self._holdings(), excess, Limit.MEMORY)
         if not self.is_exhausted:

@@ -87,6 +87,23 @@ def waiting(budget: MemoryBudget, user: str, size: int) -> Reservation:
     return reservation
 
 
+async def test_shrinking_the_budget_closes_no_connection() -> None:
+    budget = new_budget()
+    (client,) = budget.connections = (Consumer("client", MIB),)
+    granted = Reservation(budget, ("a", ""))
+    granted.take(60 * MIB)
+    budget.resize(20 * MIB)
+    resumed: list[int] = []
+    budget.pause(client, lambda: resumed.append(client.buffered_bytes))
+    budget._recheck()
+    granted.release()
+    await until(lambda: resumed, "the stream is resumed")
+    assert resumed == [MIB]
+    client.buffered_bytes = 30 * MIB
+    budget.record_buffered(29 * MIB)
+    await until(lambda: not client.buffered_bytes, "the smaller budget is enforced")
+
+
 async def test_only_slow_client_is_closed_and_only_for_waiting_work() -> None:
     budget = new_budget()
     prompt, slow = budget.connections = Consumer("prompt", 50 * MIB), Consumer("slow", 30 * MIB)
