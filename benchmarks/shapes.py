@@ -1,7 +1,7 @@
 """Looks for the request shapes on which rusd costs most, relative to etcd 3.7.
 
 One member of each gets the same requests in turn. The cost is the process's CPU time. The exit
-status is 1 if their responses differ. A whole run writes docs/request-costs.md.
+status is 1 if their responses differ. A run of all shapes writes docs/request-costs.md.
 """
 
 import argparse
@@ -403,12 +403,14 @@ def main(argv: Sequence[str] | None = None) -> int:
             print(f"{size:,} {cost.data}: {cost.shape}: {_cell(cost)}", file=sys.stderr, flush=True)
             costs.append(cost)
     print(report(costs))
-    if arguments.only == "*" and tuple(arguments.sizes) == _SIZES:
+    if arguments.only == "*":
         machine = dict(description(Path(tempfile.gettempdir()), etcd))
         day = datetime.datetime.now(datetime.UTC).date()
         conditions = (
             f"etcd {machine['etcd']}; rusd {machine['rusd']}; {machine['processor']}; {day}"
         )
+        if missing := [f"{size:,}" for size in _SIZES if size not in arguments.sizes]:
+            conditions += f". **Partial run:** without {' and '.join(missing)} keys"
         page = _ROOT / "docs/request-costs.md"
         introduction = page.read_text().partition(_MARKER)[0]
         page.write_text(f"{introduction}{_MARKER}\n{conditions}.\n\n{report(costs)}")
