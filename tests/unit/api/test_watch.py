@@ -209,7 +209,8 @@ async def test_watchers_and_keys_take_memory_from_transfers_and_return_it(tmp_pa
         memory = harness.service.memory
         harness.create(key=b"k" * 200_000)
         assert 690_000 < memory.capacity_bytes < 700_000
-        await harness.put(b"a" * 300_000)
+        for number in range(75):  # 4,000 bytes each, with its entry in the index
+            await harness.put(b"a%03819d" % number)
         assert 390_000 < memory.capacity_bytes < 400_000
         assert harness.member.keyspace.responses.max_range_bytes < memory.capacity_bytes
         await harness.put(b"b" * 400_000)
