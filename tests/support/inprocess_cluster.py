@@ -322,6 +322,18 @@ class Trio:
         leader.replica.report_unreachable(id_)
         await self.wait_until_synced()
 
+    def _transfer_to_first(self) -> bool:
+        """Asks the leader to hand over to member 1, and returns whether that is done.
+
+        A transfer first sends it the uncommitted entries. If it campaigned without them, it would
+        depose the leader and lose, and no other member campaigns.
+        """
+        for member in self:
+            if member.replica.is_leader and member.id != 1:
+                member.raw_node.transfer_leader(1)
+                member.tick()
+        return self[1].replica.is_leader
+
     async def reset(self) -> None:
         """Heals all faults, and makes member 1 the leader."""
         self.heal()
@@ -341,6 +353,7 @@ class Trio:
             if not any(member.replica.is_leader for member in self):
                 await self.elect(max(self, key=lambda member: member.last_entry).id)
             await self.wait_until_synced()
+            await until(self._transfer_to_first, "1 has taken over the leadership")
             await self.elect(1)
         await self.wait_until_synced()
 
