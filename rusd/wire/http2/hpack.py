@@ -135,7 +135,7 @@ class HeaderDecoder:
         self._router = router
         self._table = _CachingHeaderTable()
         # A header list over the limit is still decoded, to keep the dynamic table in sync, and its
-        # request is rejected. At four times the limit the connection is closed, since no ordinary
+        # request is rejected. At twice the limit the connection is closed, since no ordinary
         # client sends that much.
         self._decoder = Decoder(max_header_list_size=2 * limits.max_header_bytes)
         self._decoder.header_table = self._table
