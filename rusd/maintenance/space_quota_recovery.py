@@ -166,9 +166,10 @@ class SpaceQuotaRecovery:
             self.defragment_if_needed()
         if NOSPACE not in self._alarms:
             return
-        if self._quota.excess_bytes() or not self._quota.is_memory_short:  # else it cannot help
+        is_space_short = self._quota.excess_bytes() > 0
+        if is_space_short or not self._quota.is_memory_short:  # else it cannot help
             self._compact()
-        if self._quota.excess_bytes():
+        if is_space_short:
             if self._needs_defrag:
                 self.defragment_if_needed()
         elif not self._quota.is_memory_short and (

@@ -1427,8 +1427,8 @@ MUTATIONS: Final = {
     ),
     "disarm-when-full": SourceMutation(
         "maintenance/space_quota_recovery.py",
-        "if self._quota.excess_bytes():\n            if self._needs_defrag:",
-        "if self._quota.excess_bytes() and self._needs_defrag:\n            if self._needs_defrag:",
+        "if is_space_short:\n            if self._needs_defrag:",
+        "if is_space_short and self._needs_defrag:\n            if self._needs_defrag:",
         (
             f"{_ALARMS}::test_exceeded_space_quota_keeps_its_alarm_and_the_retained_history",
             "tests/unit/maintenance/test_space_quota_recovery.py::test_quota_recovery_logs_how_much_space_must_be_freed",

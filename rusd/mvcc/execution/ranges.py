@@ -151,6 +151,12 @@ def key_bounds(request: RangeRequest | DeleteRangeRequest) -> tuple[bytes, bytes
     return start, range_end(request.range_end) if request.range_end else start + b"\x00"
 
 
+def contains(bounds: tuple[bytes, bytes | None], key: bytes) -> bool:
+    """Returns whether `key` is within `bounds`, as `key_bounds` returns them."""
+    start, end = bounds
+    return start <= key and (end is None or key < end)
+
+
 def pin_view(keyspace: Keyspace, request: RangeRequest) -> ReadView:
     """Fixes what a later read of several keys will see, without reading values."""
     start, end = key_bounds(request)

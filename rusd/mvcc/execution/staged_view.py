@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from heapq import merge
 from typing import TypeAlias
 
-from rusd.mvcc.execution.ranges import key_bounds
+from rusd.mvcc.execution.ranges import contains, key_bounds
 from rusd.mvcc.store.encoding import encode_kv
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.mvcc.store.read_view import CurrentView, ReadView, Row, batches_of, kv_value
@@ -29,8 +29,8 @@ def staged_view(keyspace: Keyspace, request: RangeRequest, writes: list[Write]) 
         if isinstance(write, DeleteRangeRequest):
             deleted = key_bounds(write)
             intervals = [part for each in intervals for part in _subtract(each, deleted)]
-            puts = {key: each for key, each in puts.items() if not _contains(deleted, key)}
-        elif _contains(whole, write.key):
+            puts = {key: each for key, each in puts.items() if not contains(deleted, key)}
+        elif contains(whole, write.key):
             puts.setdefault(write.key, []).append(write)
     return _StagedView(keyspace, intervals, puts) if puts or intervals != [whole] else None
 
@@ -47,7 +47,7 @@ class _StagedView(ReadView):
         self._overwritten = {
             key
             for key in puts
-            if keyspace.is_live(key) and any(_contains(each, key) for each in intervals)
+            if keyspace.is_live(key) and any(contains(each, key) for each in intervals)
         }
         self.count = sum(view.count for view in self._stored) + len(puts) - len(self._overwritten)
 
@@ -84,11 +84,6 @@ class _StagedView(ReadView):
         encoded_kv = self._keyspace.get(key)
         assert encoded_kv is not None
         return encoded_kv
-
-
-def _contains(interval: _Interval, key: bytes) -> bool:
-    start, end = interval
-    return start <= key and (end is None or key < end)
 
 
 def _subtract(interval: _Interval, removed: _Interval) -> list[_Interval]:

@@ -13,7 +13,9 @@ from rusd.mvcc.execution import txn
 from rusd.mvcc.execution.prefetch import load_values
 from rusd.mvcc.execution.ranges import (
     ResponseBuffer,
+    contains,
     execute_range,
+    key_bounds,
     pin_view,
 )
 from rusd.mvcc.execution.staged_view import Write, staged_view
@@ -35,7 +37,7 @@ from rusd.mvcc.store.bulk_delete import (
     BulkDelete,
     stage_tombstones,
 )
-from rusd.mvcc.store.encoding import range_end, varint
+from rusd.mvcc.store.encoding import varint
 from rusd.mvcc.store.errors import ResponseTooLargeError, TooManyKeysError
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.mvcc.store.read_view import ReadView, Reserve
@@ -278,7 +280,8 @@ def _prepare_slow_operations(keyspace: Keyspace, branch: TxnBranch) -> Steps[Non
         elif kind == DELETE_RANGE:
             writes.append(request)
             keys = txn.keys_in(keyspace_state, request)
-            keys_put_in_txn = sorted(key for key in put_keys if _contains_key(request, key))
+            bounds = key_bounds(request)
+            keys_put_in_txn = sorted(key for key in put_keys if contains(bounds, key))
             if put_keys or deleted:
                 keys = [key for key in keys if key not in put_keys and key not in deleted]
             if len(keys) > rules.MAX_UNPREPARED_KEYS:
@@ -329,14 +332,6 @@ def _walk_operations(branch: TxnBranch) -> Iterator[tuple[list[TxnOp], int]]:
             yield from _walk_operations(request)
         else:
             yield branch.operations, index
-
-
-def _contains_key(request: DeleteRangeRequest, key: bytes) -> bool:
-    """Returns whether a request's key or range contains `key`."""
-    if not request.range_end:
-        return key == request.key
-    end = range_end(request.range_end)
-    return key >= request.key and (end is None or key < end)
 
 
 def _stage_delete(
