@@ -57,7 +57,7 @@ _RANGE_OPTIONS: Final[dict[str, dict[str, Any]]] = {
 }
 _TIED_FIELDS: Final = {"MOD": "mod_revision", "VERSION": "version"}
 """Many keys share these, and etcd's sort is not stable. So only the sorted field is compared."""
-_PREFIXES: Final = (b"small/", b"large/", b"queue/")
+_PREFIXES: Final = (b"small/", b"large/", b"often/", b"queue/")
 
 
 class _Server:
@@ -145,6 +145,7 @@ def _puts(prefix: bytes, numbers: Iterable[int], size: int) -> Iterator[dict[str
 def _load_fresh(server: _Server, count: int) -> None:
     server.write(_puts(b"small/", range(count), 100))
     server.write(_puts(b"large/", range(count // 10), 2000))
+    server.write(_puts(b"often/", range(count // 50), 100))
     server.write(_puts(b"queue/", range(10), 100))
     server.write(_puts(b"hot/", range(1), 100))
     server.call_all(rpc.LeaseGrantRequest(ID=1 + n, TTL=100_000) for n in range(count // 100))
@@ -155,6 +156,8 @@ def _churn(server: _Server, count: int) -> None:
     numbers = Random(0).sample(range(count), count)
     server.write(_puts(b"small/", numbers, 100))
     server.write(_puts(b"large/", [each for each in numbers if each < count // 10], 2000))
+    for _ in range(20):
+        server.write(_puts(b"often/", range(count // 50), 100))
     for first in range(0, count // 2, 1000):
         server.write(_puts(b"queue/", range(first + 10, first + 1010), 100))
         keys = (b"queue/%07d" % number for number in range(first, first + 1000))
@@ -173,8 +176,9 @@ _DATA_SETS: Final = {"fresh": _load_fresh, "churned": _churn, "compacted": _comp
 """Each changes the previous one."""
 
 
-def _over(prefix: bytes) -> dict[str, Any]:
-    return {"key": prefix, "range_end": prefix[:-1] + b"0"}
+def _over(prefix: bytes, tag: str = "") -> dict[str, Any]:
+    """Ranges with different tags have the same keys, but do not share a cached count."""
+    return {"key": prefix, "range_end": prefix[:-1] + b"0" + tag.encode()}
 
 
 def _read_shapes(oldest: int, newest: int) -> Iterator[_Shape]:
@@ -196,7 +200,9 @@ def _read_shapes(oldest: int, newest: int) -> Iterator[_Shape]:
         return server.range_stream(request)
 
     def pages(moment: str, server: _Server, repeat: int) -> object:
-        request = rpc.RangeRequest(**_over(b"small/"), limit=500, revision=moments[moment](repeat))
+        request = rpc.RangeRequest(
+            **_over(b"small/", "pages"), limit=500, revision=moments[moment](repeat)
+        )
         for _ in range(20):
             page = server.call(request)
             request.key = page.kvs[-1].key + b"\0"
@@ -208,7 +214,7 @@ def _read_shapes(oldest: int, newest: int) -> Iterator[_Shape]:
 
     for moment in moments:
         for prefix, (name, options) in product(_PREFIXES, _RANGE_OPTIONS.items()):
-            run = partial(read, _over(prefix) | options, moment)
+            run = partial(read, _over(prefix, name) | options, moment)
             yield _Shape(f"Range {prefix.decode()} {name}, {moment}", run)
         for prefix in (*_PREFIXES, b"hot/"):
             run = partial(read, {"key": prefix + b"0000000"}, moment)

@@ -2,13 +2,13 @@
 
 The version is stored in the file member/FORMAT, with the name of the program that wrote it:
 
-    format 4
+    format 5
     program rusd 0.2.0
 
 Each feature level (`rusd.runtime.feature_levels`) has one format. Starting a newer rusd does not
 raise the format, so rollback stays possible until the upgrade is finalized. The format is raised
 before the cluster's feature level is, and from then on older versions reject the directory. A
-directory without the file has format 0. Formats 0 to 3 predate the first release, and are rejected.
+directory without the file has format 0. Formats 0 to 4 predate the first release, and are rejected.
 """
 
 import re
@@ -19,7 +19,7 @@ import rusd
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.storage.datadir import has_database_directory, make_directory, replace_file
 
-_FORMAT_OF_LEVEL_1: Final = 4
+_FORMAT_OF_LEVEL_1: Final = 5
 """The format of the first release (feature level 1). Each later feature level adds one."""
 _FORMAT_FILE: Final = "member/FORMAT"
 

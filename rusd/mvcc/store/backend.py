@@ -24,6 +24,8 @@ EVENTS_TABLE = "events"
 HISTORY_TABLE = "history"
 KEY_TABLES: Final = (LATEST_TABLE, EVENTS_TABLE, HISTORY_TABLE)
 """The tables that hold keys and their history. Only this package interprets their rows."""
+_STEPS_PER_SEEK: Final = 4
+"""A seek costs about as much as this many steps to the next row."""
 
 
 class CorruptBackendError(Exception):
@@ -239,25 +241,39 @@ class Cursor:
         self._options = _bounded_options(end)  # rocksdict's iterator points into them
         self._cursor = table.iter(self._options)
         self._cursor.seek(start)
+        self._key: Any = self._cursor.key
+        self._value: Any = self._cursor.value
+        self._next: Any = self._cursor.next
 
     def key(self) -> bytes | None:
         """Returns the current row's key, or None after the last row."""
-        if self._cursor.valid():
-            key: bytes = self._cursor.key()
-            return key
-        _raise_if_cursor_failed(self._cursor)
-        return None
+        key: bytes | None = self._key()
+        if key is None:
+            _raise_if_cursor_failed(self._cursor)
+        return key
 
     def value(self) -> bytes:
-        value: bytes = self._cursor.value()
+        value: bytes = self._value()
         return value
 
     def next(self) -> None:
-        self._cursor.next()
+        self._next()
 
     def seek(self, key: bytes) -> None:
         """Moves to the first row at or after `key`."""
         self._cursor.seek(key)
+
+    def advance(self, key: bytes) -> bytes | None:
+        """Moves forward to the first row at or after `key`, and returns its key. That is fastest if
+        it is near.
+        """
+        for _ in range(_STEPS_PER_SEEK):
+            found = self.key()
+            if found is None or found >= key:
+                return found
+            self.next()
+        self.seek(key)
+        return self.key()
 
     def require(self, key: bytes) -> bytes:
         """Returns the value of a row that must exist, and moves past it. That is fastest if it is
@@ -270,13 +286,6 @@ class Cursor:
         value = self.value()
         self.next()
         return value
-
-    def seek_back(self, key: bytes) -> bytes:
-        """Moves to the last row at or before `key`, which must exist, and returns its key."""
-        self._cursor.seek_for_prev(key)
-        found = self.key()
-        assert found is not None
-        return found
 
 
 def scan_values(

@@ -5,7 +5,7 @@ from operator import itemgetter
 
 from rusd.mvcc.store.backend import EVENTS_TABLE, HISTORY_TABLE, LATEST_TABLE
 from rusd.mvcc.store.encoding import NO_REVISION, delete_event, u64_at
-from rusd.mvcc.store.rows import history_row, latest_value, pack_meta
+from rusd.mvcc.store.rows import DELETED, OVERWRITTEN, history_row, latest_value, pack_meta
 
 SortedRows = list[tuple[bytes, bytes | None]]
 """Rows in key order. A value of None deletes the row that an earlier loader has written."""
@@ -36,21 +36,22 @@ class BulkLoader:
         lease: int,
     ) -> None:
         """Adds a put. `lease` must be 0 or an existing lease ID."""
-        self._add_event(revision, replaced, key, encoded_kv)
+        self._add_event(OVERWRITTEN, revision, replaced, key, encoded_kv)
         meta = pack_meta(revision, encoded_kv, create, version, lease)
         self._latest[key] = latest_value(meta, encoded_kv)
 
     def delete(self, revision: bytes, replaced: bytes, key: bytes) -> None:
         """Adds a delete."""
-        self._add_event(revision, replaced, key, delete_event(key, u64_at(revision, 0)))
+        self._add_event(DELETED, revision, replaced, key, delete_event(key, u64_at(revision, 0)))
         if replaced != NO_REVISION:
             self._latest[key] = None
 
-    def _add_event(self, revision: bytes, replaced: bytes, key: bytes, event: bytes) -> None:
+    def _add_event(
+        self, section: bytes, revision: bytes, replaced: bytes, key: bytes, event: bytes
+    ) -> None:
         self._events.append((revision, replaced + event))
         if replaced != NO_REVISION:
-            row, value = history_row(key, replaced, revision)
-            self._history[row] = value
+            self._history[history_row(section, key, revision)] = replaced
 
     def flush(self) -> None:
         """Writes the rows that are already in order, to free their memory."""

@@ -13,7 +13,7 @@ from typing import Final
 from rusd.mvcc.store.backend import new_batch
 from rusd.mvcc.store.encoding import DELETE_EVENT_TAG, NO_REVISION, REVISION_STRUCT, event_key
 from rusd.mvcc.store.keyspace import Keyspace
-from rusd.mvcc.store.rows import escape_key
+from rusd.mvcc.store.rows import DELETED, OVERWRITTEN, history_row
 from rusd.mvcc.store.tombstone_blocks import scan_events
 from rusd.runtime.steps import TimeSlice
 
@@ -57,11 +57,14 @@ def compact_physically(keyspace: Keyspace, max_events: int = EVENTS_PER_STEP) ->
         batch = new_batch()
         for revision, value in events:
             replaced = value[:12]
+            is_delete = value[12] == DELETE_EVENT_TAG
             if replaced != NO_REVISION:
-                key = escape_key(event_key(value[12:]))
+                section = DELETED if is_delete else OVERWRITTEN
                 batch.delete(replaced, backend.events_family)
-                batch.delete(key + replaced[:8], backend.history_family)
-            if value[12] == DELETE_EVENT_TAG and revision < last:
+                batch.delete(
+                    history_row(section, event_key(value[12:]), revision), backend.history_family
+                )
+            if is_delete and revision < last:
                 batch.delete(revision, backend.events_family)
         if len(events) < max_events and remaining_bytes > 0:
             keyspace.finish_physical_compaction(batch, target_revision)

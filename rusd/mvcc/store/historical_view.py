@@ -1,9 +1,9 @@
 """The view of a key range at an earlier revision.
 
-A key's version at that revision is in one of three places: in the `latest` table if the key has not
-changed since, in the `history` table if it has, or in a tombstone block if a bulk delete removed
-it. All three are in key order, so the view merges them as it is read. It holds no more memory than
-a current view, and visits only the keys that the reader gets to.
+A key that existed then is either still in the `latest` table, or its delete is in the `history`
+table or in a tombstone block. All three are in key order, so the view merges them as it is read.
+It looks up an overwritten version only for a key that has changed since. It holds no more memory
+than a current view, and visits only the keys that the reader gets to.
 """
 
 from bisect import bisect_left
@@ -16,13 +16,14 @@ from typing import Final, TypeAlias
 from rocksdict import Snapshot
 
 from rusd.mvcc.store import tombstone_blocks
-from rusd.mvcc.store.backend import Cursor, require_from_snapshot
+from rusd.mvcc.store.backend import CorruptBackendError, Cursor, require_from_snapshot
 from rusd.mvcc.store.encoding import (
     DELETE_EVENT_TAG,
     NO_REVISION,
     REVISION_STRUCT,
     U64,
     event_key,
+    u64_at,
 )
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.mvcc.store.range_counts import KnownCount
@@ -35,7 +36,17 @@ from rusd.mvcc.store.read_view import (
     load_from_snapshot,
     without_value,
 )
-from rusd.mvcc.store.rows import KEY_META_BYTES, history_range, pack_meta, unescape_key
+from rusd.mvcc.store.rows import (
+    CREATE_REVISION_OFFSET,
+    DELETED,
+    KEY_META_BYTES,
+    OVERWRITTEN,
+    VERSION_OFFSET,
+    history_range,
+    history_row,
+    pack_meta,
+    unescape_key,
+)
 from rusd.mvcc.store.tombstone_blocks import BlockHandle
 from rusd.runtime.steps import Steps, TimeSlice
 
@@ -47,8 +58,11 @@ files, which may be a large value that the scan has not reached yet.
 # Not Final, so that tests can lower them even in a compiled module.
 _ROWS_PER_CHECK = 64
 """How many rows are passed over between two chances to yield."""
-_MAX_SCANNED_VERSIONS = 6
-"""After this many versions of one key, two seeks are cheaper than reading on."""
+_KEYS_PER_PART = 2000
+"""How many live keys are counted at once."""
+
+_ROWS_PER_SEEK: Final = 4
+"""A scan of deletes checks this often whether it can skip the other deletes of a key."""
 
 _Version: TypeAlias = tuple[bytes, bytes | None]
 """A key, and a row that starts with the packed revision of its version. None instead of a row only
@@ -67,7 +81,7 @@ class HistoricalView(ReadView):
         self.count = count
         self._keyspace = keyspace
         self._events = keyspace.backend.events.snapshot()
-        self._versions = versions_at(keyspace, start, end, revision, self._events)
+        self._versions = versions_at(keyspace, start, end, revision, self._events, count)
 
     def load(self, key: bytes, row: bytes) -> bytes:
         return load_from_snapshot(self._keyspace, self._events, key, row)
@@ -118,65 +132,82 @@ def open_historical_view(
     if known is None or state.count(min(start, known.start), max(start, known.start)) > max(
         state.count(start, end), 1
     ):
-        count = yield from _count_at(keyspace, start, end, revision)
+        known = yield from _count_at(keyspace, start, end, revision)
     elif known.start <= start:
-        count = known.key_count - (yield from _count_at(keyspace, known.start, start, revision))
+        skipped = yield from _count_at(keyspace, known.start, start, revision)
+        known = KnownCount(start, known.key_count - skipped.key_count, max(start, known.first_key))
     else:
-        count = known.key_count + (yield from _count_at(keyspace, start, known.start, revision))
-    state.range_counts.put(revision, end, KnownCount(start, count))
-    return HistoricalView(keyspace, start, end, revision, count)
+        added = yield from _count_at(keyspace, start, known.start, revision)
+        known = KnownCount(start, known.key_count + added.key_count, added.first_key)
+    state.range_counts.put(revision, end, known)
+    return HistoricalView(keyspace, known.first_key, end, revision, known.key_count)
 
 
-def _count_at(keyspace: Keyspace, start: bytes, end: bytes | None, revision: int) -> Steps[int]:
-    """Counts by the range's versions and by the later events in turns, because either may be
-    millions of rows while the other is none. The versions, which etcd also visits, get three turns
-    in four.
+def _count_at(
+    keyspace: Keyspace, start: bytes, end: bytes | None, revision: int
+) -> Steps[KnownCount]:
+    """Counts by the range's keys and by the later events in turns, because either may be millions
+    of rows while the other is none. The keys, which etcd also visits, get seven turns in eight.
     """
     if start == end:
-        return 0
-    by_versions = _count_versions(keyspace, start, end, revision)
+        return KnownCount(start, 0, start)
+    by_keys = _count_by_keys(keyspace, start, end, revision)
     by_events = _count_by_later_events(keyspace, start, end, revision)
-    turns = [by_versions] * 3
-    has_few_events = keyspace.revision - revision < keyspace.state.count(start, end)
-    turns.insert(0 if has_few_events else 3, by_events)
+    turns = [by_keys] * 7
+    # An event takes 16 times as long to read as a live key.
+    has_few_events = keyspace.revision - revision < 64 + keyspace.state.count(start, end) // 16
+    turns.insert(0 if has_few_events else 7, by_events)
     turn = 0
     while True:
         try:
-            next(turns[turn % 4])
+            next(turns[turn % 8])
         except StopIteration as finished:
-            count: int = finished.value
-            return count
+            known: KnownCount = finished.value
+            return known
         yield None
         turn += 1
 
 
-def _count_versions(
+def _count_by_keys(
     keyspace: Keyspace, start: bytes, end: bytes | None, revision: int
-) -> Steps[int]:
-    keyspace.check_revision(revision)
+) -> Steps[KnownCount]:
+    """Counts the range in parts. Writes between two parts cannot change the count of either."""
     bound = U64.pack(revision + 1)
-    batches = CurrentView(keyspace, start, end).row_batches()
-    replaced = _replaced_versions(
-        keyspace, start, end, revision, keyspace.backend.events.snapshot()
-    )
     time_slice = TimeSlice(keyspace.now)
     count = 0
-    for rows in batches:
-        count += len([key for key, row in rows if row < bound])
+    part_start = start
+    first_key: bytes | None = None
+    while True:
+        keyspace.check_revision(revision)
+        state = keyspace.state
+        position = state.keys.bisect_left(part_start)
+        live = state.keys[position : position + min(state.count(part_start, end), _KEYS_PER_PART)]
+        is_last = len(live) < _KEYS_PER_PART
+        part_end = end if is_last else live[-1] + b"\0"
+        for meta in state.index.metas(live):
+            count += u64_at(meta, CREATE_REVISION_OFFSET) <= revision
+        if first_key is None and live:
+            first_key = live[0]
+        events = state.backend.events.snapshot()
+        for key, row in _deleted_keys(keyspace, part_start, part_end, bound, events):
+            if row is not None:
+                count += 1
+                first_key = key if first_key is None or key < first_key else first_key
+            if (row is None or count % _ROWS_PER_CHECK == 0) and time_slice.is_over():
+                yield from time_slice.pause()
+        if is_last or part_end is None:
+            return KnownCount(start, count, first_key or start)
+        part_start = part_end
         if time_slice.is_over():
             yield from time_slice.pause()
-    for number, (_, version) in enumerate(replaced):
-        count += version is not None
-        if (version is None or number % _ROWS_PER_CHECK == 0) and time_slice.is_over():
-            yield from time_slice.pause()
-    return count
 
 
 def _count_by_later_events(
     keyspace: Keyspace, start: bytes, end: bytes | None, revision: int
-) -> Steps[int]:
+) -> Steps[KnownCount]:
     keyspace.check_revision(revision)
     count = keyspace.state.count(start, end)
+    first_key = next(iter(keyspace.live_keys(start, end)), None)
     # Stop at the keyspace's revision: a bulk delete may have staged events beyond it.
     first = REVISION_STRUCT.pack(revision + 1, 0)
     last = REVISION_STRUCT.pack(keyspace.revision + 1, 0)
@@ -187,85 +218,124 @@ def _count_by_later_events(
             key = event_key(value[12:])
             if start <= key and (end is None or key < end):
                 count += 1 if is_delete else -1
+                first_key = key if first_key is None or key < first_key else first_key
         if time_slice.is_over():
             yield from time_slice.pause()
-    return count
+    return KnownCount(start, count, first_key or start)
 
 
 def versions_at(
-    keyspace: Keyspace, start: bytes, end: bytes | None, revision: int, events: Snapshot
+    keyspace: Keyspace,
+    start: bytes,
+    end: bytes | None,
+    revision: int,
+    events: Snapshot,
+    count: int = -1,
 ) -> Iterator[_Version]:
     """Iterates in key order over the keys of [start, end) that existed at `revision`. `events` is a
-    snapshot of that table, taken now. Raises `CompactedError`.
+    snapshot of that table, taken now. If their `count` is given, it stops after the last one.
+    Raises `CompactedError`.
     """
     keyspace.check_revision(revision)
+    bound = U64.pack(revision + 1)
     # Not a generator function: the scans must see the tables as of this call.
     latest = chain.from_iterable(CurrentView(keyspace, start, end).stored_row_batches())
-    replaced = _replaced_versions(keyspace, start, end, revision, events)
-    return _merge_unchanged(latest, replaced, U64.pack(revision + 1))
+    deleted = _deleted_keys(keyspace, start, end, bound, events)
+    overwritten = Cursor(keyspace.backend.history, *history_range(OVERWRITTEN, start, end))
+    return _merge_versions(latest, deleted, overwritten, bound, count)
 
 
-def _merge_unchanged(
-    latest: Iterator[Row], replaced: Iterator[_Version], bound: bytes
+def _merge_versions(
+    latest: Iterator[Row],
+    deleted: Iterator[_Version],
+    overwritten: Cursor,
+    bound: bytes,
+    count: int,
 ) -> Iterator[_Version]:
-    pending = next(replaced, None)
+    """Iterates over the versions before the revision `bound`, until there have been `count`."""
+    live = next(latest, None)
+    gone = next(deleted, None)
     skipped = 0
-    for each in latest:
-        key, row = each
-        while pending is not None and pending[0] <= key:
-            yield pending
-            pending = next(replaced, None)
-        if row < bound:
-            yield each
-        elif (skipped := skipped + 1) % _ROWS_PER_CHECK == 0:
-            yield key, None
-    if pending is not None:
-        yield pending
-        yield from replaced
+    while count:
+        row: bytes | None
+        if gone is not None and (live is None or gone[0] <= live[0]):
+            key, row = gone
+            gone = next(deleted, None)
+        elif live is not None:
+            key, row = live
+            live = next(latest, None)
+            if row >= bound and row[CREATE_REVISION_OFFSET:VERSION_OFFSET] >= bound:
+                if (skipped := skipped + 1) % _ROWS_PER_CHECK:
+                    continue
+                row = None
+        else:
+            return
+        if row is not None:
+            count -= 1
+            if row >= bound:
+                row = _overwritten_version(overwritten, key, bound)
+        yield key, row
 
 
-def _replaced_versions(
-    keyspace: Keyspace, start: bytes, end: bytes | None, revision: int, events: Snapshot
+def _overwritten_version(overwritten: Cursor, key: bytes, bound: bytes) -> bytes:
+    """Returns the metadata that the first put of `key` at or after `bound` has replaced."""
+    target = history_row(OVERWRITTEN, key, bound)
+    row = overwritten.advance(target)
+    if row is None or not row.startswith(target[: -U64.size]):
+        raise CorruptBackendError(f"the history table lacks a version at {target.hex()}")
+    meta = overwritten.value()
+    overwritten.next()
+    return meta
+
+
+def _deleted_keys(
+    keyspace: Keyspace, start: bytes, end: bytes | None, bound: bytes, events: Snapshot
 ) -> Iterator[_Version]:
-    """Iterates over the versions at `revision` that have since been overwritten or deleted."""
+    """Iterates over the keys that were created before the revision `bound` and deleted at or after
+    it, each with its last version.
+    """
     state = keyspace.state
-    bound = U64.pack(revision)
-    overwritten = _history_versions(
-        Cursor(state.backend.history, *history_range(start, end)), bound
-    )
-    first = tombstone_blocks.count_up_to(state.tombstone_blocks, revision)
+    cursor = Cursor(state.backend.history, *history_range(DELETED, start, end))
+    singly = _deleted_singly(cursor, bound, events)
+    first = tombstone_blocks.count_up_to(state.tombstone_blocks, u64_at(bound, 0) - 1)
     handles = [
         handle
         for handle in islice(state.tombstone_blocks, first, None)
         if handle.last_key >= start and (end is None or handle.first_key < end)
     ]
     if not handles:
-        return overwritten
-    deleted = [_deleted_versions(events, run, start, end, bound) for run in _disjoint_runs(handles)]
-    return iter(merge(overwritten, *deleted, key=_GET_KEY))
+        return singly
+    in_bulk = [_deleted_in_bulk(events, run, start, end, bound) for run in _disjoint_runs(handles)]
+    return iter(merge(singly, *in_bulk, key=_GET_KEY))
 
 
-def _history_versions(cursor: Cursor, bound: bytes) -> Iterator[_Version]:
-    previous: bytes | None = None
-    versions = rows = 0
+def _deleted_singly(cursor: Cursor, bound: bytes, events: Snapshot) -> Iterator[_Version]:
+    previous = b""
+    rows = 0
     while (row := cursor.key()) is not None:
-        escaped_key = row[:-8]
-        versions = versions + 1 if escaped_key == previous else 1
-        previous = escaped_key
-        is_long = versions > _MAX_SCANNED_VERSIONS
         rows += 1
-        if row[-8:] <= bound:
-            if is_long:
-                row = cursor.seek_back(escaped_key + bound)
-            value = cursor.value()
-            if bound < value[:8]:
-                yield unescape_key(row), row[-8:] + value[8:]
+        is_later = row[-REVISION_STRUCT.size :] >= bound
+        if is_later and _is_created_before(meta := cursor.value(), bound, events):
+            yield unescape_key(row), meta
         if rows % _ROWS_PER_CHECK == 0:
             yield unescape_key(row), None
-        if is_long:
-            cursor.seek(escaped_key + b"\xff")
-        else:
-            cursor.next()
+        if rows % _ROWS_PER_SEEK == 0:
+            escaped_key = row[: -REVISION_STRUCT.size]
+            if escaped_key == previous:
+                # Only the key's first delete at or after `bound` matters.
+                cursor.seek(escaped_key + (b"\xff" if is_later else bound))
+                continue
+            previous = escaped_key
+        cursor.next()
+
+
+def _is_created_before(meta: bytes, bound: bytes, events: Snapshot) -> bool:
+    if len(meta) == KEY_META_BYTES:
+        return meta[CREATE_REVISION_OFFSET:VERSION_OFFSET] < bound
+    if meta < bound:
+        return True
+    kv = decode_kv(require_from_snapshot(events, meta)[REVISION_STRUCT.size :])
+    return kv.create_revision < u64_at(bound, 0)
 
 
 def _disjoint_runs(handles: list[BlockHandle]) -> list[list[BlockHandle]]:
@@ -283,7 +353,7 @@ def _disjoint_runs(handles: list[BlockHandle]) -> list[list[BlockHandle]]:
     return runs
 
 
-def _deleted_versions(
+def _deleted_in_bulk(
     events: Snapshot, run: list[BlockHandle], start: bytes, end: bytes | None, bound: bytes
 ) -> Iterator[_Version]:
     for handle in run:
@@ -300,6 +370,6 @@ def _versions_in_block(
         bisect_left(keys, start), len(keys) if end is None else bisect_left(keys, end)
     ):
         meta = metas[number * KEY_META_BYTES : (number + 1) * KEY_META_BYTES]
-        if meta[:8] <= bound:
+        if meta[CREATE_REVISION_OFFSET:VERSION_OFFSET] < bound:
             versions.append((keys[number], meta))
     return versions

@@ -7,13 +7,15 @@ from itertools import groupby
 from operator import itemgetter
 from typing import Final, NamedTuple
 
+from rocksdict import Rdict
+
 from rusd.mvcc.store import tombstone_blocks
-from rusd.mvcc.store.backend import get, require_from_snapshot, scan_reverse
+from rusd.mvcc.store.backend import Cursor, get, require_from_snapshot, scan_reverse
 from rusd.mvcc.store.encoding import NO_REVISION, REVISION_STRUCT, U64, delete_event
 from rusd.mvcc.store.historical_view import PAUSED_SCAN_BYTES, versions_at
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.mvcc.store.read_view import Reserve, decode_kv
-from rusd.mvcc.store.rows import KEY_META_BYTES, escape_key
+from rusd.mvcc.store.rows import HISTORY_SECTIONS, KEY_META_BYTES, history_row
 from rusd.mvcc.store.state import KeyspaceState
 from rusd.pb.kv_pb2 import KeyValue
 from rusd.pb.ranges import prefix_range
@@ -54,17 +56,19 @@ def read_key_history(
     tables = content.backend
     current_revision = content.revision
     compacted = content.compacted_revision
-    # Both read a snapshot, so writes and compactions between the yields do not affect them.
+    # These read snapshots, so writes and compactions between the yields do not affect them.
     events = tables.events.snapshot()
-    start = escape_key(key)
-    replaced = scan_reverse(tables.history, start, start + U64.pack(before_revision - 1))
+    replaced = [
+        _replaced_event_rows(tables.history, section, key, before_revision)
+        for section in HISTORY_SECTIONS
+    ]
     live = content.index.get(key)
     newest = [] if live is None else [(live[: REVISION_STRUCT.size], _NOT_REPLACED)]
     deleted = yield from _range_deleted_event_rows(content, key)
     page: list[bytes] = []
     size = newer_revision = 0
     time_slice = TimeSlice(keyspace.now)
-    for row, replaced_at in merge(newest, _replaced_event_rows(replaced), deleted, reverse=True):
+    for row, replaced_at in merge(newest, *replaced, deleted, reverse=True):
         main = REVISION_STRUCT.unpack(row)[0]
         # A large range delete in progress may have written rows for a future revision.
         if main >= before_revision or replaced_at > current_revision:
@@ -89,12 +93,22 @@ def read_key_history(
     return KeyHistoryPage(page, more=False)
 
 
-def _replaced_event_rows(replaced: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, int]]:
-    """Yields (row key in the events table, revision at which it was overwritten or deleted) for
-    each old version of a key in `replaced`, a scan of the history table.
+def _replaced_event_rows(
+    history: Rdict, section: bytes, key: bytes, before_revision: int
+) -> Iterator[tuple[bytes, int]]:
+    """Iterates over (row key in the events table, revision at which it was replaced) for the old
+    versions of `key` in a section, from the first that was replaced at or after `before_revision`
+    back to the oldest.
     """
-    for row, value in replaced:
-        yield row[-8:] + value[8:12], U64.unpack_from(value)[0]
+    start, bound, end = (
+        history_row(section, key, each) for each in (b"", U64.pack(before_revision), b"\xff")
+    )
+    return map(_event_row, scan_reverse(history, start, Cursor(history, bound, end).key() or bound))
+
+
+def _event_row(history_item: tuple[bytes, bytes]) -> tuple[bytes, int]:
+    row, meta = history_item
+    return meta[: REVISION_STRUCT.size], REVISION_STRUCT.unpack(row[-REVISION_STRUCT.size :])[0]
 
 
 def _range_deleted_event_rows(state: KeyspaceState, key: bytes) -> Steps[list[tuple[bytes, int]]]:

@@ -8,7 +8,7 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence, Sized
 from dataclasses import dataclass
-from itertools import islice
+from itertools import chain, islice
 from random import randrange
 from typing import Final, NamedTuple
 
@@ -17,7 +17,7 @@ from rusd.mvcc.store.backend import Backend, get, get_many, scan
 from rusd.mvcc.store.encoding import NO_REVISION, REVISION_STRUCT, range_end
 from rusd.mvcc.store.errors import TooManyGroupsError
 from rusd.mvcc.store.keyspace import Keyspace
-from rusd.mvcc.store.rows import KEY_META_BYTES, history_range, unescape_key
+from rusd.mvcc.store.rows import HISTORY_SECTIONS, KEY_META_BYTES, history_range, unescape_key
 from rusd.pb.ranges import prefix_end, prefix_range
 from rusd.runtime.steps import Steps
 
@@ -133,8 +133,8 @@ def compute_usage(
     by_prefix: defaultdict[bytes, PrefixUsage] = defaultdict(PrefixUsage)
     tables = keyspace.backend
     blocks = list(keyspace.state.tombstone_blocks)
-    # The iterator reads a snapshot of the history table.
-    history = scan(tables.history, *history_range(start, end))
+    # The iterators read snapshots of the history table.
+    sections = [scan(tables.history, *history_range(each, start, end)) for each in HISTORY_SECTIONS]
     step = -(-keyspace.state.count(start, end) // _MAX_SAMPLED_KEYS)
     while chunk := list(islice(keyspace.live_keys(start, end), _ROWS_PER_CHUNK)):
         start = chunk[-1] + b"\0"
@@ -148,11 +148,11 @@ def compute_usage(
     if keys_only:
         return by_prefix
     scanned = 0
-    while replaced := list(islice(history, _ROWS_PER_CHUNK)):
+    for replaced in chain.from_iterable(map(_chunks, sections)):
         scanned += len(replaced)
         step = max(1, min(_MAX_HISTORY_STRIDE, scanned // _HISTORY_STRIDE_DIVISOR))
         offset = random_below(min(step, len(replaced)))
-        events = [row[-8:] + value[8:12] for row, value in replaced[offset::step]]
+        events = [meta[: REVISION_STRUCT.size] for _, meta in replaced[offset::step]]
         sizes = yield from _event_sizes(tables, events)
         for group, first, last in grouping.split_runs([row for row, _ in replaced], unescape_key):
             _add_old_revisions(
@@ -190,6 +190,11 @@ def compute_usage(
 def _add_old_revisions(totals: PrefixUsage, count: int, size: float) -> None:
     totals.old_revisions += count
     totals.old_size += size
+
+
+def _chunks(rows: Iterator[tuple[bytes, bytes]]) -> Iterator[list[tuple[bytes, bytes]]]:
+    while chunk := list(islice(rows, _ROWS_PER_CHUNK)):
+        yield chunk
 
 
 def _check_limit_and_yield(groups: Sized) -> Steps[None]:

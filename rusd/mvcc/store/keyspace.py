@@ -54,9 +54,11 @@ from rusd.mvcc.store.metadata import (
 from rusd.mvcc.store.prefix_quotas import PrefixQuotaTable
 from rusd.mvcc.store.response_budget import ResponseBudget
 from rusd.mvcc.store.rows import (
+    DELETED,
     KEY_META_BYTES,
     KEY_META_STRUCT,
     NO_LEASE,
+    OVERWRITTEN,
     history_row,
     latest_value,
     pack_meta,
@@ -436,7 +438,7 @@ class Keyspace:
             state.insert_sorted_key(key)
             state.key_bytes += key_cost(key)
         else:
-            replaced = self._retire_version(event_row, key, old)
+            replaced = self._retire_version(OVERWRITTEN, event_row, key, old)
         if lease:
             self.leases.attach(lease, key)
         shard[key] = meta
@@ -470,17 +472,16 @@ class Keyspace:
             state.young_cache.pop(key, None)
             state.old_cache.pop(key, None)
             pending.batch.delete(key, backend.latest_family)
-            replaced = self._retire_version(event_row, key, old)
+            replaced = self._retire_version(DELETED, event_row, key, old)
         pending.put(event_row, replaced + event, backend.events_family)
         return replaced
 
-    def _retire_version(self, event_row: bytes, key: bytes, meta: bytes) -> bytes:
+    def _retire_version(self, section: bytes, event_row: bytes, key: bytes, meta: bytes) -> bytes:
         """Records that the event at `event_row` replaces the version of `key` that has `meta`, and
         returns that version's packed revision.
         """
         state = self.state
-        row, value = history_row(key, meta, event_row)
-        state.pending.put(row, value, state.backend.history_family)
+        state.pending.put(history_row(section, key, event_row), meta, state.backend.history_family)
         if not meta.endswith(NO_LEASE):
             self.leases.detach(KEY_META_STRUCT.unpack(meta)[4], key)
         return meta[:12]

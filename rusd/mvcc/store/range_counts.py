@@ -15,6 +15,8 @@ class KnownCount(NamedTuple):
 
     start: bytes
     key_count: int
+    first_key: bytes
+    """None of these keys is less than this one."""
 
 
 class RangeCounts:
@@ -38,4 +40,4 @@ class RangeCounts:
 
 
 def _entry_bytes(known: KnownCount, end: bytes | None) -> int:
-    return _ENTRY_OVERHEAD_BYTES + len(known.start) + len(end or b"")
+    return _ENTRY_OVERHEAD_BYTES + len(known.start) + len(known.first_key) + len(end or b"")

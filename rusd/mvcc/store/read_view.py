@@ -10,7 +10,7 @@ from rocksdict import Snapshot
 
 from rusd.mvcc.store.backend import scan, scan_values
 from rusd.mvcc.store.disk_reader import DiskReader
-from rusd.mvcc.store.encoding import encode_kv, signed_varint, u64_at, varint
+from rusd.mvcc.store.encoding import encode_kv, signed_varint, u64_at, varint, varint_at
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.mvcc.store.rows import KEY_META_BYTES, KEY_META_STRUCT, LARGE_KV_BYTES, NO_LEASE
 from rusd.mvcc.store.state import KeyspaceState
@@ -21,6 +21,9 @@ _MAX_IN_MEMORY_RANGE_KEYS = 20_000
 Final, so that tests can lower it even in a compiled module.
 """
 _MAX_BATCH_ROWS: Final = 256
+_KEY_TAG: Final = 0x0A
+_VALUE_TAG: Final = 0x2A
+"""The protobuf tags of the only fields of a KeyValue that are not varints."""
 
 Row: TypeAlias = tuple[bytes, bytes]
 """A key, and its metadata record, which its encoded KeyValue may follow."""
@@ -302,7 +305,16 @@ def without_value(encoded_kv: bytes) -> bytes:
 
 def kv_value(encoded_kv: bytes) -> bytes:
     """Returns the value of an encoded KeyValue."""
-    return decode_kv(encoded_kv).value
+    # Compiled, this is several times as fast as `decode_kv`.
+    _, position = varint_at(encoded_kv, 1)
+    while position < len(encoded_kv):
+        tag = encoded_kv[position]
+        number, position = varint_at(encoded_kv, position + 1, 10)
+        if tag == _VALUE_TAG:
+            return encoded_kv[position : position + number]
+        if tag == _KEY_TAG:
+            position += number
+    return b""
 
 
 def decode_kv(encoded_kv: bytes) -> KeyValue:

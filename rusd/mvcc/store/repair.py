@@ -34,7 +34,13 @@ from rusd.mvcc.store.metadata import (
     read_store_metadata,
 )
 from rusd.mvcc.store.read_view import decode_kv
-from rusd.mvcc.store.rows import KEY_META_BYTES, KEY_META_STRUCT, escape_key, pack_meta
+from rusd.mvcc.store.rows import (
+    HISTORY_SECTIONS,
+    KEY_META_BYTES,
+    KEY_META_STRUCT,
+    history_row,
+    pack_meta,
+)
 
 _BATCH_ROWS: Final = 100
 
@@ -252,10 +258,13 @@ class KeyspaceRepair:
         if not any(gap.last > position for gap in self._events_reader.gaps):
             return False
         # Each replaced event has a row in `history`, unless a large delete replaced it.
-        replacement = escape_key(key) + position[: U64.size]
+        later_rows = [
+            (history_row(section, key, position + b"\0"), history_row(section, key, b"\xff"))
+            for section in HISTORY_SECTIONS
+        ]
         return (
-            self._history_reader.is_unverified(replacement)
-            or get(self._tables.history, replacement) is not None
+            any(self._history_reader.has_gap(*bounds) for bounds in later_rows)
+            or any(next(scan(self._tables.history, *bounds), None) for bounds in later_rows)
             or bool(self._state_reader.gaps)
             or any(
                 block.row > position

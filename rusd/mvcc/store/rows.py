@@ -5,16 +5,19 @@ key has replaced `NO_REVISION`.
 
 Tables (column families; integers are big-endian):
 
-======== ============================== ==========================================================
-table    key                            value
-======== ============================== ==========================================================
-latest   key                            metadata (40 bytes), kv unless it is large
-events   main (8), sub (4)              the event that it replaced: main (8), sub (4); event
-history  escaped key, main (8)          main of the revision that replaced it (8), metadata[8:]
-======== ============================== ==========================================================
+======== ================================ ========================================================
+table    key                              value
+======== ================================ ========================================================
+latest   key                              metadata (40 bytes), kv unless it is large
+events   main (8), sub (4)                the event that it replaced: main (8), sub (4); event
+history  escaped key, main (8), sub (4)   metadata of the version that this event replaced
+======== ================================ ========================================================
+
+The history rows of deletes are in a section of their own, after the prefix `DELETED`. So the keys
+that existed at a revision can be counted without passing over their overwritten versions.
 
 A large KeyValue is stored only in its event, which its metadata points to. A restore knows only the
-revision of a replaced version, so its history rows end after the sub-revision. Bulk deletes use a
+revision of a replaced version, so its metadata ends after the sub-revision. Bulk deletes use a
 format of their own: see `tombstone_blocks`.
 """
 
@@ -43,6 +46,11 @@ LARGE_KV_BYTES: Final = 1024
 Smaller ones are stored twice, to save a second lookup (4 us). Copies of larger ones, such as
 Kubernetes objects, made up half of a member's disk writes and delayed WAL fsyncs.
 """
+
+OVERWRITTEN: Final = b""
+DELETED: Final = b"\x00\x00"
+"""The row key prefixes of the history table's sections. No escaped key starts with `DELETED`."""
+HISTORY_SECTIONS: Final = (DELETED, OVERWRITTEN)
 
 NO_LEASE: Final = bytes(8)
 """Lease ID 0 as 8 bytes. The metadata record of a key without a lease ends with it."""
@@ -79,12 +87,9 @@ def latest_value(meta: bytes, encoded_kv: bytes) -> bytes:
     return meta + encoded_kv if len(encoded_kv) < LARGE_KV_BYTES else meta
 
 
-def history_row(key: bytes, replaced: bytes, replaced_by: bytes) -> tuple[bytes, bytes]:
-    """Returns the row key and value that record in the history table that a version of `key` was
-    overwritten or deleted. `replaced` is its metadata record or its packed revision, and
-    `replaced_by` a packed revision.
-    """
-    return escape_key(key) + replaced[:8], replaced_by[:8] + replaced[8:]
+def history_row(section: bytes, key: bytes, event_row: bytes) -> bytes:
+    """Returns the row key in the history table of the version of `key` that an event replaced."""
+    return section + escape_key(key) + event_row
 
 
 def escape_key(key: bytes) -> bytes:
@@ -95,17 +100,14 @@ def escape_key(key: bytes) -> bytes:
     return key.replace(b"\x00", b"\x00\xff") + b"\x00\x01"
 
 
-def history_range(start: bytes, end: bytes | None) -> tuple[bytes, bytes | None]:
-    """Converts the client key range [start, end) to row key bounds in the history table, which
-    indexes old versions by key.
-    """
-
-    def bound(key: bytes) -> bytes:
-        return key.replace(b"\x00", b"\x00\xff")
-
-    return bound(start), None if end is None else bound(end)
+def history_range(section: bytes, start: bytes, end: bytes | None) -> tuple[bytes, bytes | None]:
+    """Converts the key range [start, end) to row key bounds in a section of the history table."""
+    first = section + escape_key(start)
+    if end is not None:
+        return first, section + escape_key(end)
+    return first, escape_key(b"") if section == DELETED else None
 
 
 def unescape_key(row: bytes) -> bytes:
     """Extracts the client's key from a row key of the history table."""
-    return row[:-10].replace(b"\x00\xff", b"\x00")
+    return row[:-14].removeprefix(DELETED).replace(b"\x00\xff", b"\x00")

@@ -111,6 +111,44 @@ def test_old_get_skips_the_other_versions(
     assert 1 <= len(reads) < 20
 
 
+def test_old_range_skips_the_other_versions(store: KeyspaceHarness, reads: list[str]) -> None:
+    keys = numbered(b"k", 100)
+    revision = put_all(store, keys * 50)
+    put_all(store, keys * 50)
+    request = RangeRequest(key=b"k", range_end=b"l", revision=revision, count_only=True)
+    reads.clear()
+    assert store.execute(request).count == len(keys)
+    assert len(reads) < 10
+    request = RangeRequest(key=b"k", range_end=b"l", revision=revision, keys_only=True)
+    assert [kv.version for kv in store.execute(request).kvs] == [50] * len(keys)
+    assert len(reads) < 8 * len(keys)
+
+
+@pytest.mark.parametrize("generation", [0, 1000, 1999])
+def test_old_get_skips_the_other_deletes(
+    store: KeyspaceHarness, reads: list[str], generation: int
+) -> None:
+    for _ in range(2000):
+        store.execute(PutRequest(key=b"lock"))
+        store.execute(DeleteRangeRequest(key=b"lock"))
+    put_all(store, numbered(b"other/", 100))
+    reads.clear()
+    (kv,) = store.execute(RangeRequest(key=b"lock", revision=2 + 2 * generation)).kvs
+    assert kv.create_revision == 2 + 2 * generation
+    assert len(reads) < 40
+
+
+def test_recent_queue_skips_the_earlier_deletes(store: KeyspaceHarness, reads: list[str]) -> None:
+    keys = numbered(b"queue/", 3000)
+    put_all(store, keys)
+    for key in keys[:-10]:
+        store.execute(DeleteRangeRequest(key=key))
+    request = RangeRequest(key=b"queue/", range_end=b"queue0", revision=store.keyspace.revision - 1)
+    reads.clear()
+    assert [kv.key for kv in store.execute(request).kvs] == keys[-11:]
+    assert len(reads) < 40
+
+
 def test_head_of_a_queue_reads_one_value(store: KeyspaceHarness, reads: list[str]) -> None:
     keys = numbered(b"queue/", 3000)
     put_all(store, keys)

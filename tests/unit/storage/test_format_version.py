@@ -36,7 +36,7 @@ def file_stats(directory: Path) -> dict[str, tuple[int, int]]:
 def test_new_data_directory_gets_current_format(tmp_path: Path) -> None:
     ensure_format(tmp_path)
     text = (tmp_path / "member" / "FORMAT").read_text()
-    assert text == f"format {MAX_FEATURE_LEVEL + 3}\nprogram rusd {rusd.__version__}\n"
+    assert text == f"format {MAX_FEATURE_LEVEL + 4}\nprogram rusd {rusd.__version__}\n"
     before = file_stats(tmp_path)
     ensure_format(tmp_path)
     assert file_stats(tmp_path) == before
@@ -57,7 +57,7 @@ def test_older_version_is_rejected_only_after_format_is_raised(
         upgrade_format(tmp_path, MAX_FEATURE_LEVEL)
     before = file_stats(tmp_path)
     with pytest.raises(
-        OSError, match=f"has format {MAX_FEATURE_LEVEL + 4}, made by rusd 7.8.9; this is rusd"
+        OSError, match=f"has format {MAX_FEATURE_LEVEL + 5}, made by rusd 7.8.9; this is rusd"
     ):
         ensure_format(tmp_path)
     assert file_stats(tmp_path) == before

@@ -55,7 +55,7 @@ def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(key_usage, "_TOMBSTONE_STRIDE", 1)
     monkeypatch.setattr(ranges, "_KEYS_PER_STEP", 2)
     monkeypatch.setattr(historical_view, "_ROWS_PER_CHECK", 2)
-    monkeypatch.setattr(historical_view, "_MAX_SCANNED_VERSIONS", 1)
+    monkeypatch.setattr(historical_view, "_KEYS_PER_PART", 3)
     monkeypatch.setattr(key_history, "_EVENTS_PER_YIELD", 2)
     monkeypatch.setattr("rusd.mvcc.store.rows.LARGE_KV_BYTES", 500)
     monkeypatch.setattr(state_module, "_CACHE_LOOKUP_BATCH_KEYS", 2)
