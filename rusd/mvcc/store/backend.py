@@ -24,8 +24,6 @@ EVENTS_TABLE = "events"
 HISTORY_TABLE = "history"
 KEY_TABLES: Final = (LATEST_TABLE, EVENTS_TABLE, HISTORY_TABLE)
 """The tables that hold keys and their history. Only this package interprets their rows."""
-_STEPS_PER_SEEK: Final = 4
-"""A seek costs about as much as this many steps to the next row."""
 
 
 class CorruptBackendError(Exception):
@@ -265,15 +263,16 @@ class Cursor:
 
     def advance(self, key: bytes) -> bytes | None:
         """Moves forward to the first row at or after `key`, and returns its key. That is fastest if
-        it is near.
+        it is the current row or the next.
         """
-        for _ in range(_STEPS_PER_SEEK):
-            found = self.key()
-            if found is None or found >= key:
-                return found
+        found = self.key()
+        if found is not None and found < key:
             self.next()
-        self.seek(key)
-        return self.key()
+            found = self.key()
+        if found is not None and found < key:
+            self.seek(key)
+            found = self.key()
+        return found
 
     def require(self, key: bytes) -> bytes:
         """Returns the value of a row that must exist, and moves past it. That is fastest if it is

@@ -14,7 +14,8 @@ from typing import Final, NamedTuple
 from zlib import crc32
 
 from rusd.mvcc.store.backend import Cursor, scan_values
-from rusd.mvcc.store.encoding import NO_REVISION, REVISION_STRUCT
+from rusd.mvcc.store.encoding import REVISION_STRUCT
+from rusd.mvcc.store.historical_view import versions_at
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.mvcc.store.rows import KEY_META_BYTES
 from rusd.mvcc.store.tombstone_blocks import scan_events
@@ -49,32 +50,27 @@ def hash_keys(keyspace: Keyspace, revision: int) -> Steps[HashResult]:
     `FutureRevisionError`.
     """
     revision, compacted = _resolve_revision(keyspace, revision)
-    # Stop at the keyspace's revision: a bulk delete may have staged events beyond it.
-    end, now = (REVISION_STRUCT.pack(each + 1, 0) for each in (revision, keyspace.revision))
     backend = keyspace.backend
-    # All three see the backend as of now, regardless of later writes and physical compaction.
-    key_count = 0 if keyspace.has_unwritten_changes else keyspace.key_count
-    latest = scan_values(backend.latest, b"", None, key_count)
-    later_events = scan_events(backend.events, end, now)
-    events = Cursor(backend.events, now, None)
+    # These see the backend as of now, regardless of later writes and physical compaction.
+    events = Cursor(backend.events, REVISION_STRUCT.pack(revision + 1, 0), None)
+    if revision == keyspace.revision:
+        key_count = 0 if keyspace.has_unwritten_changes else keyspace.key_count
+        batches = _value_batches(scan_values(backend.latest, b"", None, key_count))
+    else:
+        snapshot = backend.events.snapshot()
+        batches = _row_batches(versions_at(keyspace, b"", None, revision, snapshot))
     total = revision
     time_slice = TimeSlice(keyspace.now)
 
     # 1. Hash the small values that have not changed, and note the events that have the others.
     wanted = _EventRows()
-    while values := list(islice(latest, _ROWS_PER_CHECK)):
-        values = [value for value in values if value < end]
+    for values in batches:
         small = [value for value in values if len(value) > KEY_META_BYTES]
         total += _hash_of(map(_GET_EVENT_ROW, small), map(_GET_INLINE_KV, small))
         if len(small) < len(values):
             for value in values:
-                if len(value) == KEY_META_BYTES:
+                if len(value) <= KEY_META_BYTES:
                     wanted.add(value)
-        if time_slice.is_over():
-            yield from time_slice.pause()
-    for _, value in later_events:
-        if not value.startswith(NO_REVISION) and value < end:
-            wanted.add(value)
         if time_slice.is_over():
             yield from time_slice.pause()
 
@@ -84,6 +80,22 @@ def hash_keys(keyspace: Keyspace, revision: int) -> Steps[HashResult]:
         if time_slice.is_over():
             yield from time_slice.pause()
     return HashResult(crc32(total.to_bytes(16, "big")), revision, compacted)
+
+
+def _value_batches(values: Iterator[bytes]) -> Iterator[list[bytes]]:
+    while batch := list(islice(values, _ROWS_PER_CHECK)):
+        yield batch
+
+
+def _row_batches(versions: Iterator[tuple[bytes, bytes | None]]) -> Iterator[list[bytes]]:
+    batch: list[bytes] = []
+    for _, row in versions:
+        if row is not None:
+            batch.append(row)
+        if row is None or len(batch) >= _ROWS_PER_CHECK:
+            yield batch
+            batch = []
+    yield batch
 
 
 def _hash_of(rows: Iterable[bytes], encoded_kvs: Iterable[bytes | memoryview]) -> int:

@@ -6,8 +6,8 @@ It looks up an overwritten version only for a key that has changed since. It hol
 than a current view, and visits only the keys that the reader gets to.
 """
 
-from bisect import bisect_left
-from collections.abc import Iterator
+from bisect import bisect_left, bisect_right
+from collections.abc import Generator, Iterator
 from heapq import heappop, heappush, merge
 from itertools import chain, islice
 from operator import itemgetter
@@ -68,6 +68,12 @@ _Version: TypeAlias = tuple[bytes, bytes | None]
 """A key, and a row that starts with the packed revision of its version. None instead of a row only
 says that the scan has reached that key, so that its reader can yield.
 """
+_Gap: TypeAlias = tuple[bytes, bytes]
+"""Two keys between which there are deleted keys, but none that existed at the view's revision."""
+_Counting: TypeAlias = Generator[int, None, KnownCount]
+"""Yields the cost of each step, where a live key costs 1."""
+_DELETED_KEY_COST: Final = 4
+_EVENT_COST: Final = 12
 _GET_KEY: Final = itemgetter(0)
 
 
@@ -75,13 +81,20 @@ class HistoricalView(ReadView):
     """A view of a range at an earlier revision. It can be read once."""
 
     def __init__(
-        self, keyspace: Keyspace, start: bytes, end: bytes | None, revision: int, count: int
+        self,
+        keyspace: Keyspace,
+        end: bytes | None,
+        revision: int,
+        known: KnownCount,
+        gaps: list[_Gap],
     ) -> None:
         """Raises `CompactedError`. Later writes and compactions do not affect the view."""
-        self.count = count
+        self.count = known.key_count
         self._keyspace = keyspace
         self._events = keyspace.backend.events.snapshot()
-        self._versions = versions_at(keyspace, start, end, revision, self._events, count)
+        self._versions = _versions(
+            keyspace, known.first_key, end, revision, self._events, known.key_count, gaps
+        )
 
     def load(self, key: bytes, row: bytes) -> bytes:
         return load_from_snapshot(self._keyspace, self._events, key, row)
@@ -126,54 +139,52 @@ def open_historical_view(
         if meta[:8] <= U64.pack(revision):
             return CurrentView(keyspace, start, end)
         if meta[12:20] <= U64.pack(revision):
-            return HistoricalView(keyspace, start, end, revision, 1)
+            return HistoricalView(keyspace, end, revision, KnownCount(start, 1, start), [])
     state = keyspace.state
+    gaps: list[_Gap] = []
     known = state.range_counts.get(revision, end)
     if known is None or state.count(min(start, known.start), max(start, known.start)) > max(
         state.count(start, end), 1
     ):
-        known = yield from _count_at(keyspace, start, end, revision)
+        known = yield from _count_at(keyspace, start, end, revision, gaps)
     elif known.start <= start:
-        skipped = yield from _count_at(keyspace, known.start, start, revision)
+        skipped = yield from _count_at(keyspace, known.start, start, revision, [])
         known = KnownCount(start, known.key_count - skipped.key_count, max(start, known.first_key))
     else:
-        added = yield from _count_at(keyspace, start, known.start, revision)
+        added = yield from _count_at(keyspace, start, known.start, revision, gaps)
         known = KnownCount(start, known.key_count + added.key_count, added.first_key)
     state.range_counts.put(revision, end, known)
-    return HistoricalView(keyspace, known.first_key, end, revision, known.key_count)
+    return HistoricalView(keyspace, end, revision, known, gaps)
 
 
 def _count_at(
-    keyspace: Keyspace, start: bytes, end: bytes | None, revision: int
+    keyspace: Keyspace, start: bytes, end: bytes | None, revision: int, gaps: list[_Gap]
 ) -> Steps[KnownCount]:
     """Counts by the range's keys and by the later events in turns, because either may be millions
-    of rows while the other is none. The keys, which etcd also visits, get seven turns in eight.
+    of rows while the other is none. The keys, which etcd also visits, get seven eighths of the
+    time. Appends the gaps that it finds to `gaps`, so that the view need not scan them again.
     """
     if start == end:
         return KnownCount(start, 0, start)
-    by_keys = _count_by_keys(keyspace, start, end, revision)
+    by_keys = _count_by_keys(keyspace, start, end, revision, gaps)
     by_events = _count_by_later_events(keyspace, start, end, revision)
-    turns = [by_keys] * 7
-    # An event takes 16 times as long to read as a live key.
-    has_few_events = keyspace.revision - revision < 64 + keyspace.state.count(start, end) // 16
-    turns.insert(0 if has_few_events else 7, by_events)
-    turn = 0
+    time_slice = TimeSlice(keyspace.now)
+    keys_lead = 7 * 4 * _EVENT_COST  # the first four events are free
     while True:
         try:
-            next(turns[turn % 8])
+            keys_lead += next(by_keys) if keys_lead < 0 else -7 * next(by_events)
         except StopIteration as finished:
             known: KnownCount = finished.value
             return known
-        yield None
-        turn += 1
+        if time_slice.is_over():
+            yield from time_slice.pause()
 
 
 def _count_by_keys(
-    keyspace: Keyspace, start: bytes, end: bytes | None, revision: int
-) -> Steps[KnownCount]:
+    keyspace: Keyspace, start: bytes, end: bytes | None, revision: int, gaps: list[_Gap]
+) -> _Counting:
     """Counts the range in parts. Writes between two parts cannot change the count of either."""
     bound = U64.pack(revision + 1)
-    time_slice = TimeSlice(keyspace.now)
     count = 0
     part_start = start
     first_key: bytes | None = None
@@ -182,36 +193,38 @@ def _count_by_keys(
         state = keyspace.state
         position = state.keys.bisect_left(part_start)
         live = state.keys[position : position + min(state.count(part_start, end), _KEYS_PER_PART)]
-        is_last = len(live) < _KEYS_PER_PART
-        part_end = end if is_last else live[-1] + b"\0"
+        part_end = end if len(live) < _KEYS_PER_PART else live[-1] + b"\0"
         for meta in state.index.metas(live):
             count += u64_at(meta, CREATE_REVISION_OFFSET) <= revision
         if first_key is None and live:
             first_key = live[0]
         events = state.backend.events.snapshot()
-        for key, row in _deleted_keys(keyspace, part_start, part_end, bound, events):
+        passed: bytes | None = None
+        for key, row in _deleted_keys(keyspace, part_start, part_end, bound, events, []):
             if row is not None:
                 count += 1
                 first_key = key if first_key is None or key < first_key else first_key
-            if (row is None or count % _ROWS_PER_CHECK == 0) and time_slice.is_over():
-                yield from time_slice.pause()
-        if is_last or part_end is None:
+                passed = None
+                continue
+            if passed is not None and bisect_right(live, passed) >= bisect_right(live, key):
+                gaps.append((gaps.pop()[0] if gaps and gaps[-1][1] is passed else passed, key))
+            passed = key
+            yield _ROWS_PER_CHECK * _DELETED_KEY_COST
+        if part_end is None or part_end == end:
             return KnownCount(start, count, first_key or start)
         part_start = part_end
-        if time_slice.is_over():
-            yield from time_slice.pause()
+        yield len(live)
 
 
 def _count_by_later_events(
     keyspace: Keyspace, start: bytes, end: bytes | None, revision: int
-) -> Steps[KnownCount]:
+) -> _Counting:
     keyspace.check_revision(revision)
     count = keyspace.state.count(start, end)
     first_key = next(iter(keyspace.live_keys(start, end)), None)
     # Stop at the keyspace's revision: a bulk delete may have staged events beyond it.
     first = REVISION_STRUCT.pack(revision + 1, 0)
     last = REVISION_STRUCT.pack(keyspace.revision + 1, 0)
-    time_slice = TimeSlice(keyspace.now)
     for _, value in tombstone_blocks.scan_events(keyspace.backend.events, first, last):
         is_delete = value[12] == DELETE_EVENT_TAG
         if is_delete != value.startswith(NO_REVISION):  # else no key appeared or disappeared
@@ -219,28 +232,33 @@ def _count_by_later_events(
             if start <= key and (end is None or key < end):
                 count += 1 if is_delete else -1
                 first_key = key if first_key is None or key < first_key else first_key
-        if time_slice.is_over():
-            yield from time_slice.pause()
+        yield _EVENT_COST
     return KnownCount(start, count, first_key or start)
 
 
 def versions_at(
+    keyspace: Keyspace, start: bytes, end: bytes | None, revision: int, events: Snapshot
+) -> Iterator[_Version]:
+    """Iterates in key order over the keys of [start, end) that existed at `revision`. `events` is a
+    snapshot of that table, taken now. Raises `CompactedError`.
+    """
+    return _versions(keyspace, start, end, revision, events, -1, [])
+
+
+def _versions(
     keyspace: Keyspace,
     start: bytes,
     end: bytes | None,
     revision: int,
     events: Snapshot,
-    count: int = -1,
+    count: int,
+    gaps: list[_Gap],
 ) -> Iterator[_Version]:
-    """Iterates in key order over the keys of [start, end) that existed at `revision`. `events` is a
-    snapshot of that table, taken now. If their `count` is given, it stops after the last one.
-    Raises `CompactedError`.
-    """
     keyspace.check_revision(revision)
     bound = U64.pack(revision + 1)
     # Not a generator function: the scans must see the tables as of this call.
     latest = chain.from_iterable(CurrentView(keyspace, start, end).stored_row_batches())
-    deleted = _deleted_keys(keyspace, start, end, bound, events)
+    deleted = _deleted_keys(keyspace, start, end, bound, events, gaps)
     overwritten = Cursor(keyspace.backend.history, *history_range(OVERWRITTEN, start, end))
     return _merge_versions(latest, deleted, overwritten, bound, count)
 
@@ -289,14 +307,19 @@ def _overwritten_version(overwritten: Cursor, key: bytes, bound: bytes) -> bytes
 
 
 def _deleted_keys(
-    keyspace: Keyspace, start: bytes, end: bytes | None, bound: bytes, events: Snapshot
+    keyspace: Keyspace,
+    start: bytes,
+    end: bytes | None,
+    bound: bytes,
+    events: Snapshot,
+    gaps: list[_Gap],
 ) -> Iterator[_Version]:
     """Iterates over the keys that were created before the revision `bound` and deleted at or after
     it, each with its last version.
     """
     state = keyspace.state
     cursor = Cursor(state.backend.history, *history_range(DELETED, start, end))
-    singly = _deleted_singly(cursor, bound, events)
+    singly = _deleted_singly(cursor, bound, events, gaps)
     first = tombstone_blocks.count_up_to(state.tombstone_blocks, u64_at(bound, 0) - 1)
     handles = [
         handle
@@ -309,7 +332,9 @@ def _deleted_keys(
     return iter(merge(singly, *in_bulk, key=_GET_KEY))
 
 
-def _deleted_singly(cursor: Cursor, bound: bytes, events: Snapshot) -> Iterator[_Version]:
+def _deleted_singly(
+    cursor: Cursor, bound: bytes, events: Snapshot, gaps: list[_Gap]
+) -> Iterator[_Version]:
     previous = b""
     rows = 0
     while (row := cursor.key()) is not None:
@@ -318,7 +343,11 @@ def _deleted_singly(cursor: Cursor, bound: bytes, events: Snapshot) -> Iterator[
         if is_later and _is_created_before(meta := cursor.value(), bound, events):
             yield unescape_key(row), meta
         if rows % _ROWS_PER_CHECK == 0:
-            yield unescape_key(row), None
+            key = unescape_key(row)
+            yield key, None
+            if (before := bisect_left(gaps, key, key=_GET_KEY)) and key < gaps[before - 1][1]:
+                cursor.seek(history_row(DELETED, gaps[before - 1][1], b""))
+                continue
         if rows % _ROWS_PER_SEEK == 0:
             escaped_key = row[: -REVISION_STRUCT.size]
             if escaped_key == previous:

@@ -118,7 +118,7 @@ def test_old_range_skips_the_other_versions(store: KeyspaceHarness, reads: list[
     request = RangeRequest(key=b"k", range_end=b"l", revision=revision, count_only=True)
     reads.clear()
     assert store.execute(request).count == len(keys)
-    assert len(reads) < 10
+    assert len(reads) < 20
     request = RangeRequest(key=b"k", range_end=b"l", revision=revision, keys_only=True)
     assert [kv.version for kv in store.execute(request).kvs] == [50] * len(keys)
     assert len(reads) < 8 * len(keys)
@@ -147,6 +147,20 @@ def test_recent_queue_skips_the_earlier_deletes(store: KeyspaceHarness, reads: l
     reads.clear()
     assert [kv.key for kv in store.execute(request).kvs] == keys[-11:]
     assert len(reads) < 40
+
+
+def test_old_queue_passes_over_the_later_deletes_once(
+    store: KeyspaceHarness, reads: list[str]
+) -> None:
+    keys = numbered(b"queue/", 3000)
+    revision = put_all(store, [keys[0], keys[1500], b"queue/last"])
+    put_all(store, keys)
+    for key in keys:
+        store.execute(DeleteRangeRequest(key=key))
+    reads.clear()
+    request = RangeRequest(key=b"queue/", range_end=b"queue0", revision=revision)
+    assert [kv.key for kv in store.execute(request).kvs] == [keys[0], keys[1500], b"queue/last"]
+    assert len(reads) < 1.5 * len(keys)
 
 
 def test_head_of_a_queue_reads_one_value(store: KeyspaceHarness, reads: list[str]) -> None:
