@@ -254,6 +254,11 @@ class Cursor:
         value: bytes = self._value()
         return value
 
+    def value_or_none(self) -> bytes | None:
+        """Returns None if there is no current row. Then `key` checks for corruption."""
+        value: bytes | None = self._value()
+        return value
+
     def next(self) -> None:
         self._next()
 

@@ -61,7 +61,7 @@ _ROWS_PER_CHECK = 64
 _KEYS_PER_PART = 2000
 """How many live keys are counted at once."""
 
-_ROWS_PER_SEEK: Final = 4
+_ROWS_PER_SEEK: Final = 8
 """A scan of deletes checks this often whether it can skip the other deletes of a key."""
 
 _Version: TypeAlias = tuple[bytes, bytes | None]
@@ -337,11 +337,16 @@ def _deleted_singly(
 ) -> Iterator[_Version]:
     previous = b""
     rows = 0
+    revision = u64_at(bound, 0) - 1
     while (row := cursor.key()) is not None:
         rows += 1
-        is_later = row[-REVISION_STRUCT.size :] >= bound
-        if is_later and _is_created_before(meta := cursor.value(), bound, events):
-            yield unescape_key(row), meta
+        is_later = u64_at(row, len(row) - REVISION_STRUCT.size) > revision
+        is_created_later = False
+        if is_later:
+            meta = cursor.value()
+            is_created_later = _is_created_after(meta, revision, events)
+            if not is_created_later:
+                yield unescape_key(row), meta
         if rows % _ROWS_PER_CHECK == 0:
             key = unescape_key(row)
             yield key, None
@@ -356,15 +361,22 @@ def _deleted_singly(
                 continue
             previous = escaped_key
         cursor.next()
+        # Such rows come in runs, and without its key a row takes a third less time.
+        while is_created_later and (rows + 1) % _ROWS_PER_SEEK and (rows + 1) % _ROWS_PER_CHECK:
+            following = cursor.value_or_none()
+            if following is None or not _is_created_after(following, revision, events):
+                break
+            rows += 1
+            cursor.next()
 
 
-def _is_created_before(meta: bytes, bound: bytes, events: Snapshot) -> bool:
+def _is_created_after(meta: bytes, revision: int, events: Snapshot) -> bool:
     if len(meta) == KEY_META_BYTES:
-        return meta[CREATE_REVISION_OFFSET:VERSION_OFFSET] < bound
-    if meta < bound:
-        return True
+        return u64_at(meta, CREATE_REVISION_OFFSET) > revision
+    if u64_at(meta, 0) <= revision:
+        return False
     kv = decode_kv(require_from_snapshot(events, meta)[REVISION_STRUCT.size :])
-    return kv.create_revision < u64_at(bound, 0)
+    return kv.create_revision > revision
 
 
 def _disjoint_runs(handles: list[BlockHandle]) -> list[list[BlockHandle]]:

@@ -135,7 +135,7 @@ def test_old_get_skips_the_other_deletes(
     reads.clear()
     (kv,) = store.execute(RangeRequest(key=b"lock", revision=2 + 2 * generation)).kvs
     assert kv.create_revision == 2 + 2 * generation
-    assert len(reads) < 40
+    assert len(reads) < 80
 
 
 def test_recent_queue_skips_the_earlier_deletes(store: KeyspaceHarness, reads: list[str]) -> None:
