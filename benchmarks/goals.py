@@ -388,8 +388,10 @@ _SNAPSHOT_NOTE: Final = (
 )
 _FLEET_NOTE: Final = (
     "With one message per connection, nothing is batched: each pays for its own TLS record and "
-    "system call, and a keep-alive also for opening a stream in Python. Not optimized yet."
+    "system calls. OpenSSL and the kernel take 40 % of rusd's time for a keep-alive, which also "
+    "opens a stream, and 50 % for a watch event. The rest is spread over many functions."
 )
+_INTERPRETER_NOTE: Final = "The interpreter and its modules are in memory from the start."
 MISSED_GOAL_NOTES: Final[dict[str, str]] = {
     "apiserver-config-maps": (
         "Almost every request is its own log entry, so peer messages, fsyncs and context switches "
@@ -403,6 +405,13 @@ MISSED_GOAL_NOTES: Final[dict[str, str]] = {
         "If the kernel has evicted the files, the gets read the disk. Decision 0022 has figures "
         "for both cases."
     ),
+    "ctl-put": "Each command starts Python and imports grpcio. etcdctl works with rusd too.",
+    "start-empty": "Python imports every module before the member serves (decision 0066).",
+    "memory-idle": _INTERPRETER_NOTE,
+    "memory-20k": _INTERPRETER_NOTE,
+    "1m-restore": "etcd copies the file. rusd converts each record to RocksDB's rows.",
+    "10m-disk": "A value below 1 KiB is stored twice, to save a lookup (decision 0004).",
+    "tool-range-1": "With one request at a time, nothing is batched.",
     "fleet-keepalive": _FLEET_NOTE,
     "fleet-watch": _FLEET_NOTE,
     "10m-snapshot": _SNAPSHOT_NOTE,
@@ -436,7 +445,9 @@ MISSED_GOAL_NOTES: Final[dict[str, str]] = {
         "keys would match etcd, and every put would pay for them."
     ),
 }
-"""Why a goal is missed and what was tried, by row. The page shows it only for missed goals."""
+"""Why a goal is missed and what was tried, by row. The page shows it only for missed goals, and
+where etcd is ahead.
+"""
 
 ROWS = (
     *PRODUCTION,

@@ -38,11 +38,22 @@ _HEADINGS = ("workload", "etcd", "rusd", "ratio", "goal", "met?", "CPU µs per r
 _README_ROWS = ("rtt2-put", "10m-get", "tool-put-leader", "tool-range", "put-64")
 """The highlights that the README shows, besides the two in which etcd is furthest ahead."""
 _UNEXPLAINED = "No analysis is recorded."
+_NOISE_RATIO = 0.9
+
+_SUMMARY = """\
+Both servers ran in turn on the same machine, with fsync. Above a ratio of 1, rusd is better. Its
+lead [shrinks on larger machines](#larger-machines). The last table lists every row
+[where etcd is ahead](#where-etcd-is-ahead), with the cause.
+
+"""
 
 _INTRODUCTION = """\
+## How to read the tables
+
+![Bar chart of rusd's results relative to etcd's](pictures/benchmarks.svg)
+
 The chart shows a selection of throughput, latency and memory results. The tables below have all of
-them, and the last one lists [where etcd is ahead](#where-etcd-is-ahead).
-Both servers ran in turn on the same machine, with fsync.
+them.
 
 * **Ratio**: above 1, rusd is that many times as fast, or as small. Absolute figures vary between
   runs and machines, so compare the ratios.
@@ -276,7 +287,7 @@ def page(runs: Mapping[str, SectionRun]) -> str:
     """Returns the text of docs/benchmarks.md for the latest run of each section."""
     lines = [
         *("# Benchmarks: throughput and latency compared with etcd", ""),
-        *("![Bar chart of rusd's results relative to etcd's](pictures/benchmarks.svg)", ""),
+        _SUMMARY + _summary_table(runs),
         _INTRODUCTION,
         _break_even_table(runs.get("fleet")),
     ]
@@ -290,7 +301,14 @@ def page(runs: Mapping[str, SectionRun]) -> str:
             lines += [*_notes(run), f"### Methodology and machine ({section})", "", methodology]
             lines += [*_machine(run), ""]
     lines += ["## Where etcd is ahead", "", "These are all rows with a ratio below 1.", ""]
-    return "\n".join([*lines, *_COMPARISON_HEADINGS, *map(_comparison, etcd_ahead(runs)), ""])
+    lines += [f"{_COMPARISON_HEADINGS[0]} cause |", f"{_COMPARISON_HEADINGS[1]} --- |"]
+    lines += [f"{_comparison(each)} {_cause(each)} |" for each in etcd_ahead(runs)]
+    return "\n".join([*lines, ""])
+
+
+def _cause(each: RowComparison) -> str:
+    default = "The difference is within the noise." if each.ratio > _NOISE_RATIO else _UNEXPLAINED
+    return MISSED_GOAL_NOTES.get(each.row.name, default)
 
 
 def _break_even_table(run: SectionRun | None) -> str:
@@ -319,14 +337,14 @@ def _comparison(each: RowComparison) -> str:
     return f"| {each.row.title} | {etcd} | {rusd} | {each.ratio:.2f} |"
 
 
-def _readme_figures(runs: Mapping[str, SectionRun]) -> dict[str, str]:
-    """Returns the README's generated parts, by the name in their marker."""
+def _summary_table(runs: Mapping[str, SectionRun]) -> str:
+    """Returns the highlights that open the benchmarks page, and that the README shows."""
     lines = [*_COMPARISON_HEADINGS]
     for heading, rows in highlights(runs).items():
         shown = [each for each in rows if each.row.name in _README_ROWS] or rows[:2]
         lines += [f"| **{heading}** | | | |", *map(_comparison, shown)]
     total = f"etcd is ahead in {len(etcd_ahead(runs))} of the {len(comparisons(runs))} comparisons."
-    return {"highlights": "\n".join(["\n", *lines, "", *highlight_origins(runs), total, "\n"])}
+    return "\n".join([*lines, "", *highlight_origins(runs), total, ""])
 
 
 def _sizing_table(run: SectionRun | None) -> str:
@@ -366,7 +384,7 @@ def write_documentation(root: Path) -> None:
     runs = load_runs(docs / "benchmarks.json")
     (docs / "benchmarks.md").write_text(page(runs))
     (docs / "pictures/benchmarks.svg").write_text(render_chart(runs, format_value))
-    _fill_markers(root / "README.md", _readme_figures(runs))
+    _fill_markers(root / "README.md", {"highlights": f"\n\n{_summary_table(runs)}\n"})
     _fill_markers(docs / "operations/hardware.md", {"sizing": _sizing_table(runs.get("sizing"))})
 
 
