@@ -16,7 +16,7 @@ from typing import Final, TypeAlias
 from rocksdict import Snapshot
 
 from rusd.mvcc.store import tombstone_blocks
-from rusd.mvcc.store.backend import CorruptBackendError, Cursor, require_from_snapshot
+from rusd.mvcc.store.backend import Cursor, require_from_snapshot
 from rusd.mvcc.store.encoding import (
     DELETE_EVENT_TAG,
     NO_REVISION,
@@ -288,20 +288,23 @@ def _merge_versions(
                 row = None
         else:
             return
-        if row is not None:
-            count -= 1
-            if row >= bound:
-                row = _overwritten_version(overwritten, key, bound)
+        if row is not None and row >= bound:
+            row = _overwritten_version(overwritten, key, bound)
+        count -= row is not None
         yield key, row
 
 
-def _overwritten_version(overwritten: Cursor, key: bytes, bound: bytes) -> bytes:
-    """Returns the metadata that the first put of `key` at or after `bound` has replaced."""
+def _overwritten_version(overwritten: Cursor, key: bytes, bound: bytes) -> bytes | None:
+    """Returns the metadata that the first put of `key` at or after `bound` has replaced. There is
+    none if the version was missing from a restored snapshot, and then etcd omits the key too.
+    """
     target = history_row(OVERWRITTEN, key, bound)
     row = overwritten.advance(target)
     if row is None or not row.startswith(target[: -U64.size]):
-        raise CorruptBackendError(f"the history table lacks a version at {target.hex()}")
+        return None
     meta = overwritten.value()
+    if meta >= bound:
+        return None
     overwritten.next()
     return meta
 

@@ -10,10 +10,13 @@ from rusd.backup import reader, schema, sst_builder
 from rusd.backup.reader import BackupReader, DigestError
 from rusd.backup.restore import RevisionBump
 from rusd.backup.schema import SchemaError
+from rusd.mvcc.execution.ranges import read_range
 from rusd.mvcc.store.encoding import encode_field
 from rusd.pb.auth_pb2 import Role, User
+from rusd.pb.kv_pb2 import KeyValue
 from rusd.pb.lease_pb2 import Lease
-from rusd.pb.rpc_pb2 import AlarmMember
+from rusd.pb.rpc_pb2 import AlarmMember, RangeRequest, RangeResponse
+from rusd.runtime.steps import run_to_completion
 from rusd.storage.format_version import ensure_format
 from rusd.storage.restore_staging import RestoreError
 from tests.support.backup.files import (
@@ -129,6 +132,17 @@ def test_restore_uses_compacted_revision_above_last_record(tmp_path: Path) -> No
     compacted = {schema.FINISHED_COMPACTION: schema.pack_revision(9)}
     backup = write_snapshot(tmp_path / "backup", dict([put_record(3)]), meta=compacted)
     assert restore_snapshot(backup, tmp_path / "data")[:3] == (9, 9, 9)
+
+
+def test_old_range_omits_a_version_that_the_snapshot_lacks(tmp_path: Path) -> None:
+    """A tool may have removed the record. That is no corruption of the member's disk."""
+    later = KeyValue(key=b"edited", create_revision=2, mod_revision=4, version=2)
+    records = dict([put_record(3), (schema.pack_revision(4), later.SerializeToString())])
+    restore_snapshot(write_snapshot(tmp_path / "backup", records), tmp_path / "data")
+    with recovered_applier(tmp_path / "data") as applier:
+        request = RangeRequest(key=b"\0", range_end=b"\0", revision=3)
+        response = run_to_completion(read_range(applier.keyspace, request))
+    assert [kv.key for kv in RangeResponse.FromString(response).kvs] == [b"k"]
 
 
 @pytest.mark.parametrize("occupied", ["data", "log"])
