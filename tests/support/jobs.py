@@ -221,6 +221,11 @@ SOAK: Final = {
         ("go", "cc"),
         checks="Kubernetes' control plane, with a restore, a migration and a runaway controller",
     ),
+    "conformance": Job(
+        "python -m tests.e2e.kubernetes.conformance",
+        ("go",),
+        checks="Kubernetes' conformance tests, also while members are restarted and replaced",
+    ),
     **{
         f"wheel-{version}": Job(
             f"python -m tests.e2e.wheel {_find_python(version)}",

@@ -6,7 +6,6 @@ docs/kubernetes/kubernetes.md.
 
 import shutil
 import signal
-import subprocess
 import sys
 import tempfile
 from pathlib import Path
@@ -17,6 +16,7 @@ from tests.e2e.kubernetes.control_plane import ControlPlane, built_etcd, built_p
 from tests.e2e.kubernetes.report import (
     KubeCheckOutcome,
     StoreSetup,
+    program_versions,
     rusd_only_failures,
     table,
     write_page,
@@ -60,15 +60,10 @@ def main(stores: str, members: str, only: str) -> None:
             )
     print(f"\n{table(outcomes)}")
     if (stores, members, only) == ("etcd,rusd", "1,3", "*"):
-        write_page(table(outcomes), _versions(programs, *commands.values()))
+        write_page(table(outcomes), program_versions(programs, *commands.values()))
     if regressions := rusd_only_failures(outcomes):
         sys.exit("\n".join(["rusd fails where etcd does not:", *regressions]))
     shutil.rmtree(directory)
-
-
-def _versions(kubernetes: Path, *stores: tuple[str, ...]) -> list[str]:
-    commands = ((str(kubernetes / "kube-apiserver"),), *stores)
-    return [subprocess.check_output((*command, "--version"), text=True) for command in commands]
 
 
 if __name__ == "__main__":

@@ -1,7 +1,8 @@
 """Formats the check results side by side, and writes them into docs/kubernetes/kubernetes.md."""
 
 import os
-from collections.abc import Iterable, Mapping
+import subprocess
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
@@ -35,8 +36,13 @@ def table(outcomes: Outcomes) -> str:
     for name in names:
         found = [each.get(name) for each in outcomes.values()]
         lines.append([name, *(_cell(outcome) for outcome in found)])
-    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
-    lines.insert(1, ["-" * width for width in widths])
+    return padded_table(lines)
+
+
+def padded_table(rows: Sequence[Sequence[str]]) -> str:
+    """Returns a Markdown table with aligned columns. The first row is the header."""
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    lines = [rows[0], ["-" * width for width in widths], *rows[1:]]
     return "".join(
         f"| {' | '.join(cell.ljust(width) for cell, width in zip(line, widths, strict=True))} |\n"
         for line in lines
@@ -58,6 +64,12 @@ def rusd_only_failures(outcomes: Outcomes) -> list[str]:
         if store == "rusd" and not outcome.passed
         if outcomes.get(("etcd", members), {}).get(name, _PASSED).passed
     ]
+
+
+def program_versions(kubernetes: Path, *stores: tuple[str, ...]) -> list[str]:
+    """Returns the `--version` output of the API server in `kubernetes`, and of each store."""
+    commands = ((str(kubernetes / "kube-apiserver"),), *stores)
+    return [subprocess.check_output((*command, "--version"), text=True) for command in commands]
 
 
 def write_page(table: str, versions: Iterable[str], command: str = "make kubernetes") -> None:

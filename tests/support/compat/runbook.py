@@ -1,6 +1,7 @@
 """An operator's steps on a cluster of etcd or rusd, taken with etcd's own tools."""
 
 import json
+import os
 import shutil
 import subprocess
 import time
@@ -9,6 +10,7 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import Any, Final
 
+from tests.support.certificates import Certificates
 from tests.support.members import Cluster, Member, rusd_command, wait_for
 
 _TIMEOUT_S: Final = 60.0
@@ -29,14 +31,23 @@ class Outcome(Enum):
 class Runbook:
     """Operates one cluster. The caller closes `cluster`."""
 
-    def __init__(self, command: Sequence[str], tools: Path, directory: Path) -> None:
-        """`command` starts a member, and the directory `tools` has etcdctl and etcdutl."""
+    def __init__(
+        self,
+        command: Sequence[str],
+        tools: Path,
+        directory: Path,
+        certificates: Certificates | None = None,
+    ) -> None:
+        """`command` starts a member, and the directory `tools` has etcdctl and etcdutl. With
+        `certificates`, the members require mutual TLS.
+        """
         self._command = command
         self._tools = tools
         self._directory = directory
         self._member_count = 0
         self.is_rusd = command == rusd_command()
-        self.cluster = Cluster(command, directory, 0)
+        self.cluster = Cluster(command, directory, 0, certificates=certificates)
+        self._environment = {**os.environ, **(certificates.etcdctl_env if certificates else {})}
         self.snapshot = directory / "snapshot.db"
 
     def create(self, size: int) -> list[Member]:
@@ -59,7 +70,7 @@ class Runbook:
     def add(self, *flags: str, member: Member | None = None, host: str = "127.0.0.1") -> Member:
         """Runs `member add` with `host` in the URL. Returns the member, ready to be started."""
         member = member or self._new_member()
-        url = f"http://{host}:{member.peer_port}"
+        url = member.peer_url.replace(member.host, host)
         self.etcdctl(
             "member", "add", member.name, f"--peer-urls={url}", *flags, done="already exists"
         )
@@ -139,7 +150,12 @@ class Runbook:
 
         def succeeds() -> bool:
             result = subprocess.run(
-                command, capture_output=True, text=True, check=False, timeout=_TIMEOUT_S
+                command,
+                env=self._environment,
+                capture_output=True,
+                text=True,
+                check=False,
+                timeout=_TIMEOUT_S,
             )
             outputs.append(result.stdout)
             if result.returncode:
@@ -156,4 +172,5 @@ class Runbook:
     def _new_member(self) -> Member:
         self._member_count += 1
         name = f"m{self._member_count}"
-        return Member(self._command, self._directory / name, name=name)
+        certificates = self.cluster.certificates
+        return Member(self._command, self._directory / name, name=name, certificates=certificates)

@@ -1,0 +1,1 @@
+"""Kubernetes' own conformance tests, on rusd and on etcd."""
