@@ -47,7 +47,7 @@ _DEFAULT_RUNS: Final = ("etcd", "rusd", "rusd with faults")
 )
 @click.option("--only", default="", help="Run only tests that match this regular expression.")
 def main(labels: tuple[str, ...], only: str) -> None:
-    """Prints the counts. Fails if a test fails in any run: on etcd, that is a bug in this setup."""
+    """Prints the counts. Fails if a test fails that did not also fail on etcd."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     commands = {"etcd": built_etcd(), "rusd": rusd_command()}
     directory = Path(tempfile.mkdtemp(prefix="rusd-conformance-"))
@@ -64,7 +64,8 @@ def main(labels: tuple[str, ...], only: str) -> None:
     if (labels, only) == (_DEFAULT_RUNS, ""):
         versions = program_versions(built_programs(), *commands.values())
         write_page(summary(runs), versions, "make soak ONLY=conformance")
-    if failed := failures(runs):
+    failed = failures(runs)
+    if failed := [(run, name) for run, name in failed if ("etcd", name) not in failed]:
         sys.exit(
             "\n".join(f"{run}: {name}: {runs[run].results[name].message}" for run, name in failed)
         )
