@@ -35,6 +35,7 @@ from rusd.runtime.syscalls import private_files
 from rusd.server.listeners import Listeners, StartupListeners, create_tracer, listen_for_peers
 from rusd.server.member import Member, ShutdownCallbacks
 from rusd.server.preload import preload, preload_for_flags
+from rusd.storage.datadir import current_database
 from rusd.storage.errors import CorruptWalError
 from rusd.storage.format_version import is_etcd_data_dir, reject_overlooked_etcd_data
 from rusd.storage.page_cache import warm_page_cache
@@ -183,6 +184,9 @@ async def _serve(
         _open_audit_log(config, log) as audit_writer,
         closing(StartupListeners(config, tls, log)) as startup_listeners,
     ):
+        with suppress(OSError, ValueError):  # opening the member reports it
+            database = current_database(Path(config.data_dir) / "member")
+            warm_page_cache(database, plan_memory().total_bytes)
         hooks = StartupHooks(partial(listen_for_peers, config, tls), startup_listeners.on_wait)
         opening = loop.create_task(
             Member.open(
@@ -205,7 +209,6 @@ async def _serve(
             member.start()
             await listeners.listen_for_peers_and_metrics()
             _tune_process()
-            warm_page_cache(member.storage.engine.path, plan_memory().total_bytes)
             await _serve_clients(member, listeners, startup_listeners, stopped, on_ready, log)
             reason = await stopped
             failed = isinstance(reason, Exception)

@@ -1,5 +1,6 @@
-"""Loads the database into the page cache after a start, as etcd does by reading all its values."""
+"""Loads the database into the page cache during a start, as etcd does by reading all its values."""
 
+import os
 from contextlib import suppress
 from pathlib import Path
 from threading import Thread
@@ -15,9 +16,13 @@ def warm_page_cache(database_dir: Path, max_bytes: int) -> Thread:
 
 
 def _read_files(database_dir: Path, max_bytes: int) -> None:
-    buffer = bytearray(1 << 20)
-    with suppress(OSError):  # a Raft snapshot has replaced the database
+    # One call for each file, because every call may wait 5 ms for the interpreter lock while the
+    # index is being loaded.
+    # OSError: a Raft snapshot has replaced the database, or the system is not Linux.
+    with suppress(OSError), Path(os.devnull).open("wb") as sink:
         for path in sorted(database_dir.glob("*.sst"), reverse=True):
             with suppress(FileNotFoundError), path.open("rb", buffering=0) as file:
-                while max_bytes > 0 and (size := file.readinto(buffer)):
-                    max_bytes -= size
+                if max_bytes > 0:
+                    max_bytes -= os.sendfile(
+                        sink.fileno(), file.fileno(), 0, min(max_bytes, 1 << 30)
+                    )
