@@ -23,6 +23,4 @@ def _read_files(database_dir: Path, max_bytes: int) -> None:
         for path in sorted(database_dir.glob("*.sst"), reverse=True):
             with suppress(FileNotFoundError), path.open("rb", buffering=0) as file:
                 if max_bytes > 0:
-                    max_bytes -= os.sendfile(
-                        sink.fileno(), file.fileno(), 0, min(max_bytes, 1 << 30)
-                    )
+                    max_bytes -= os.sendfile(sink.fileno(), file.fileno(), 0, max_bytes)

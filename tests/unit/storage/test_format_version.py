@@ -72,6 +72,14 @@ def test_corrupt_format_file_is_rejected_and_kept(tmp_path: Path, text: str) -> 
     assert (tmp_path / "member" / "FORMAT").read_text() == text
 
 
+@pytest.mark.parametrize("number", range(5))
+def test_every_format_before_the_first_release_is_rejected(tmp_path: Path, number: int) -> None:
+    ensure_format(tmp_path)
+    (tmp_path / "member" / "FORMAT").write_text(f"format {number}\n")
+    with pytest.raises(OSError, match="unsupported format"):
+        ensure_format(tmp_path)
+
+
 def test_format_file_beside_a_replaced_member_directory_is_ignored(tmp_path: Path) -> None:
     """Development versions kept it there, and it does not describe a restored `member/`."""
     ensure_format(tmp_path)
