@@ -234,9 +234,10 @@ def test_priority_waits_for_snapshot_in_progress(bed: LeadershipTestbed) -> None
     bed.crash("m3")
     bed.sleep(1)  # the leader retains entries for a follower that seems connected
     assert all(bed.accepts_write("m1") for _ in range(50))
-    bed.network.stream_latency_s = 4
+    bed.network.stream_latency_s = 6
     bed.start("m3")
-    bed.sleep(10)
+    bed.sleep(15)  # well beyond the time for which a lower priority must hold
+    assert not bed.leaders
     progress = bed.members["m1"].opened.consensus.raw_node.progress().values()
     assert any(each.state is ProgressState.SNAPSHOT for each in progress)
     bed.network.stream_latency_s = 0.001
