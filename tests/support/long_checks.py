@@ -36,6 +36,7 @@ whose programs are missing, unless its parameters include `CI=true`.
 A *filtered* run selects a part of its job. A *shortened* one has less than the defaults:
 {sizes}.
 A run replaces only results that checked no more than it did. Otherwise it is listed below them.
+A failure stays above the first pass that follows it.
 
 | job | checks | run | result | date (UTC) | commit | parameters |
 | --- | --- | --- | --- | --- | --- | --- |
@@ -125,7 +126,10 @@ class ResultsPage:
             fcntl.flock(lock, fcntl.LOCK_EX)
             runs = self._load()
             for name, new in results.items():
-                runs[name] = [*(old for old in runs.get(name, ()) if not new.covers(old)), new]
+                earlier = runs.get(name, [])
+                failure = [old for old in earlier[-1:] if new.passed and not old.passed]
+                kept = [old for old in earlier if old in failure or not new.covers(old)]
+                runs[name] = [*kept, new]
             merged = {name: list(map(asdict, each)) for name, each in runs.items()}
             (self.root / _RESULTS).write_text(json.dumps(merged, indent=1, sort_keys=True) + "\n")
             (self.root / _PAGE).write_text(self.render())

@@ -76,10 +76,10 @@ def test_only_jobs_that_ran_change_their_results(
 @pytest.mark.parametrize(
     ("first", "second", "shown"),
     [
-        ("", "PYTEST_ADDOPTS=-kx", ["whole FAILED", "filtered passed"]),
-        ("MINUTES=10", "MINUTES=9", ["whole FAILED", "shortened passed"]),
-        ("MINUTES=4", "MINUTES=3", ["shortened FAILED", "shortened passed"]),
-        ("STORES=a", "STORES=b", ["filtered FAILED", "filtered passed"]),
+        ("", "PYTEST_ADDOPTS=-kx", ["whole passed", "filtered passed"]),
+        ("MINUTES=10", "MINUTES=9", ["whole passed", "shortened passed"]),
+        ("MINUTES=4", "MINUTES=3", ["shortened passed", "shortened passed"]),
+        ("STORES=a", "STORES=b", ["filtered passed", "filtered passed"]),
         ("MINUTES=4", "MINUTES=4", ["shortened passed"]),
         ("STORES=a MINUTES=4", "MINUTES=10", ["whole passed"]),
     ],
@@ -89,12 +89,25 @@ def test_job_result_replaces_only_runs_that_checked_no_more(
 ) -> None:
     (tmp_path / "docs").mkdir()
     page = ResultsPage(tmp_path, {"a": ""})
-    for command, settings in (("false", first), ("true", second)):
+    for settings in (first, second):
         variables = dict(each.split("=") for each in settings.split())
         with patch.dict(os.environ, variables, clear=True, PATH=os.defpath):
-            run_jobs({"a": Job(f"{command} $MINUTES")}, require_all=True, page=page)
+            run_jobs({"a": Job("true $MINUTES")}, require_all=True, page=page)
     cells = re.findall(r"(\w+) \| (passed|FAILED)", page.render().replace("*", ""))
     assert list(map(" ".join, cells)) == shown
+
+
+def test_failure_is_shown_beside_the_first_pass_after_it(tmp_path: Path) -> None:
+    (tmp_path / "docs").mkdir()
+    page = ResultsPage(tmp_path, {"a": ""})
+    for command, shown in (
+        ("false", ["FAILED"]),
+        ("false", ["FAILED"]),
+        ("true", ["FAILED", "passed"]),
+        ("true", ["passed"]),
+    ):
+        run_jobs({"a": Job(command)}, require_all=True, page=page)
+        assert re.findall(r"\| \**(passed|FAILED)", page.render()) == shown
 
 
 def test_concurrent_job_runners_lose_no_result(tmp_path: Path) -> None:
