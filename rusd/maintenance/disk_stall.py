@@ -38,6 +38,7 @@ class DiskStallMonitor:
         self._periodic = PeriodicTask(_POLL_INTERVAL_S, self._poll)
         self._is_stalled = False
         leadership.register_problem(TransferReason.DISK_STALL, lambda: self._is_stalled)
+        leadership.register_latent_problem(TransferReason.DISK_STALL, self._is_slow)
 
     def start(self) -> None:
         """Starts polling the WAL writer."""
@@ -47,11 +48,13 @@ class DiskStallMonitor:
         """Stops polling."""
         self._periodic.stop()
 
+    def _is_slow(self) -> bool:
+        """Includes the last write, or a slow disk would seem healthy until late in each write."""
+        return self._replica.recent_write_s > self._stall_timeout_s
+
     def _poll(self) -> None:
         replica = self._replica
-        is_stalled = (
-            replica.is_write_slower_than(self._stall_timeout_s) and replica.disk_full_error is None
-        )
+        is_stalled = replica.is_writing and self._is_slow() and replica.disk_full_error is None
         if is_stalled != self._is_stalled:
             self._is_stalled = is_stalled
             if is_stalled:

@@ -275,12 +275,11 @@ class Replica:
         """Whether a WAL write is in flight."""
         return self._inflight_writes > 0
 
-    def is_write_slower_than(self, seconds: float) -> bool:
-        """Returns whether a WAL write is running, and it or the previous one has taken more than
-        `seconds`. Otherwise a disk that stays slow would seem healthy at the start of each write.
-        """
+    @property
+    def recent_write_s(self) -> float:
+        """The duration of the last WAL write, or of the running one if that is longer already."""
         since = self._wal_writer.write_started_at
-        return since > 0 and max(self._now() - since, self._wal_writer.last_write_s) > seconds
+        return max(self._now() - since if since > 0 else 0.0, self._wal_writer.last_write_s)
 
     @property
     def is_installing_snapshot(self) -> bool:

@@ -113,7 +113,7 @@ class FitnessRequest(_message.Message):
     def __init__(self, commit_index: _Optional[int] = ..., trial_bytes: _Optional[int] = ...) -> None: ...
 
 class FitnessReport(_message.Message):
-    __slots__ = ("priority", "problems", "round_trips_s", "received_bytes", "is_lagging", "is_in_cooldown", "yielded_for")
+    __slots__ = ("priority", "problems", "round_trips_s", "received_bytes", "is_lagging", "is_in_cooldown", "yielded_for", "latent_problems")
     class RoundTripsSEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -128,6 +128,7 @@ class FitnessReport(_message.Message):
     IS_LAGGING_FIELD_NUMBER: _ClassVar[int]
     IS_IN_COOLDOWN_FIELD_NUMBER: _ClassVar[int]
     YIELDED_FOR_FIELD_NUMBER: _ClassVar[int]
+    LATENT_PROBLEMS_FIELD_NUMBER: _ClassVar[int]
     priority: int
     problems: _containers.RepeatedScalarFieldContainer[int]
     round_trips_s: _containers.ScalarMap[int, float]
@@ -135,4 +136,5 @@ class FitnessReport(_message.Message):
     is_lagging: bool
     is_in_cooldown: bool
     yielded_for: int
-    def __init__(self, priority: _Optional[int] = ..., problems: _Optional[_Iterable[int]] = ..., round_trips_s: _Optional[_Mapping[int, float]] = ..., received_bytes: _Optional[int] = ..., is_lagging: _Optional[bool] = ..., is_in_cooldown: _Optional[bool] = ..., yielded_for: _Optional[int] = ...) -> None: ...
+    latent_problems: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, priority: _Optional[int] = ..., problems: _Optional[_Iterable[int]] = ..., round_trips_s: _Optional[_Mapping[int, float]] = ..., received_bytes: _Optional[int] = ..., is_lagging: _Optional[bool] = ..., is_in_cooldown: _Optional[bool] = ..., yielded_for: _Optional[int] = ..., latent_problems: _Optional[_Iterable[int]] = ...) -> None: ...

@@ -1114,6 +1114,12 @@ MUTATIONS: Final = {
         "",
         ("tests/sim/test_leadership.py::test_priority_waits_for_snapshot_in_progress",),
     ),
+    "leader-yields-to-a-slow-disk": SourceMutation(
+        "node/leadership/policy.py",
+        " or reason in report.latent_problems",
+        "",
+        ("tests/sim/test_leadership.py::test_leader_with_slow_disk_yields_only_to_a_fast_one",),
+    ),
     "leader-yields-without-electors": SourceMutation(
         "node/leadership/policy.py",
         "if 2 * len(electors) <= len(voters):",

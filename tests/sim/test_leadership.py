@@ -14,6 +14,7 @@ from rusd.raft.message import MessageKind
 from rusd.raft.progress import ProgressState
 from tests.sim.gray_links import DELAYED, MTU_BLACK_HOLE, STUCK_CONNECTION, THROTTLED, GrayFault
 from tests.sim.members import SimulatedMember
+from tests.sim.slowness import Slowness
 from tests.sim.testbed import ClusterTestbed
 
 pytestmark = pytest.mark.skipif(is_compiled(), reason="runs are identical in the compiled build")
@@ -227,6 +228,24 @@ def test_leader_with_stalled_disk_stays_if_election_needs_its_vote(bed: Leadersh
     bed.members["m1"].machine.disk.stalled_until = bed.world.now + 10
     bed.load("m1", 8)
     assert bed.is_leader("m1")
+
+
+@pytest.mark.parametrize("round_trip_s", [0.0, 0.6])
+@pytest.mark.parametrize(
+    ("slow", "outcomes"), [("m1", [["m2"], ["m3"]]), ("m1 m2", [[], ["m3"]]), ("m1 m2 m3", [[]])]
+)
+def test_leader_with_slow_disk_yields_only_to_a_fast_one(
+    bed: LeadershipTestbed, slow: str, outcomes: list[list[str]], round_trip_s: float
+) -> None:
+    """Between two writes, a slow disk is not stalled."""
+    bed.begin()
+    for name, member in bed.members.items():
+        fsync_s = (1.5 if name == "m1" else 1.1) if name in slow else 0.0
+        Slowness(fsync_s, round_trip_s).impose(member)
+    for _ in range(10):
+        bed.load("m1", 1)
+        bed.sleep(3.3)
+    assert bed.leaders in outcomes
 
 
 def test_priority_waits_for_snapshot_in_progress(bed: LeadershipTestbed) -> None:

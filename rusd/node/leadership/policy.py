@@ -144,6 +144,7 @@ class LeadershipPolicy:
         self._log = log
         self._loop = replica.loop
         self._problems: dict[TransferReason, Callable[[], object]] = {}
+        self._latent_problems: dict[TransferReason, Callable[[], object]] = {}
         self._periodic = PeriodicTask(PROBE_INTERVAL_S, self._tick, run_at_start=True)
         self._tasks = BackgroundTasks()
         self._tenure: _Tenure | None = None
@@ -159,6 +160,12 @@ class LeadershipPolicy:
         per second, also on a follower.
         """
         self._problems[reason] = is_present
+
+    def register_latent_problem(self, reason: TransferReason, is_due: Callable[[], object]) -> None:
+        """While `is_due()` is true, a leader that has this problem does not yield to this member
+        because of it.
+        """
+        self._latent_problems[reason] = is_due
 
     def start(self) -> None:
         """Starts probing links and, whenever this member is the leader, comparing voters."""
@@ -268,6 +275,7 @@ class LeadershipPolicy:
             raise PeerCallError("only the leader may request a trial")
         report.received_bytes = self._received(member)
         report.is_lagging = self._replica.applied_index < request.commit_index
+        report.latent_problems.extend(x for x, is_due in self._latent_problems.items() if is_due())
         if self._loop.time() < self._cooldown_ends_at:
             report.is_in_cooldown = True
             report.yielded_for = self._yielded_for or 0
@@ -362,7 +370,8 @@ class LeadershipPolicy:
             reason = reason_to_prefer(fitness, own)
             must_wait = report.is_in_cooldown or report.is_lagging or receivers or has_catch_up
             is_relapse = report.yielded_for == reason != TransferReason.NO_PROGRESS
-            if reason is not None and not is_relapse and (reason.is_urgent or not must_wait):
+            is_futile = is_relapse or reason in report.latent_problems
+            if reason is not None and not is_futile and (reason.is_urgent or not must_wait):
                 drawbacks = report.yielded_for == reason, report.is_lagging, fitness.rank
                 # Without a catch-up, only the longest log is sure to win the election.
                 match = progress[member].match if reason.is_urgent else 0
