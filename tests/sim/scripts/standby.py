@@ -55,6 +55,8 @@ class StandbyScripts(StandbyRun):
 
     def _run_tasks(self) -> None:
         self._source = self._start_source()
+        # As in etcd, a put fails if an auth change overtakes it.
+        self.world.run_until(lambda: not self.has_auth or self.counts["auth changes"] > 0, 10)
         self._put(self._source)
         self._script.play(self, self._heal_and_check)
 
