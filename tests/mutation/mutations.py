@@ -1130,7 +1130,7 @@ MUTATIONS: Final = {
     ),
     "leadership-rotates": SourceMutation(
         "node/leadership/policy.py",
-        " and not is_relapse",
+        "is_relapse or ",
         "",
         (
             "tests/sim/test_leadership.py::test_urgent_problem_of_every_leader_does_not_rotate_leadership",
