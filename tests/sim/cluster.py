@@ -961,7 +961,11 @@ class SimulatedCluster(ClusterTestbed):
     def _check_final_state(self) -> None:
         world = self.world
         members = list(self.members.values())
-        self._require_lease_expiry()
+        require(
+            world.run_until(lambda: not self._leased_keys(), 30),
+            "unexpired keys:",
+            self._leased_keys(),
+        )
         require(world.run_until(self._is_finalized, 30), "the upgrade is not finalized")
         # Wait for physical compactions, and for watchers to reach the latest revision.
         world.run_until(self._has_converged, 60)
@@ -1057,20 +1061,6 @@ class SimulatedCluster(ClusterTestbed):
         quotas = [{name: each.quota for name, each in table.accounts.items()} for table in tables]
         is_counted = all(table.next_uncounted() is None for table in tables)
         return is_counted and all(each == quotas[0] for each in quotas)
-
-    def _require_lease_expiry(self) -> None:
-        """Requires that all leases expire within the longest TTL plus the deferral that one leader
-        may add. A new leader restarts the countdown, so one change of leader restarts the wait:
-        after the faults, the leadership may still move to a preferred member.
-        """
-        nodes = [each.opened.consensus.raw_node for each in self.members.values() if each.member]
-        term = max(node.term for node in nodes)
-        self.world.run_until(
-            lambda: not self._leased_keys() or any(node.term > term for node in nodes), 30
-        )
-        if any(node.term > term for node in nodes):
-            self.world.run_until(lambda: not self._leased_keys(), 30)
-        require(not self._leased_keys(), "unexpired keys:", self._leased_keys())
 
     def _leased_keys(self) -> list[KeyValue]:
         """Returns the keys that are attached to leases. With no renewals, all of them must
