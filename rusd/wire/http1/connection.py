@@ -87,7 +87,7 @@ class Http1Exchange:
 
     @property
     def congested(self) -> bool:
-        return self._connection is not None and self._connection.write_paused
+        return self._connection is not None and self._connection.is_congested
 
     def respond(self, response: HttpResponse) -> None:
         connection = self._connection
@@ -452,6 +452,13 @@ class Http1Connection(asyncio.Protocol):
         if transport is not None and half_close_transport(transport):
             transport.resume_reading()
             asyncio.get_running_loop().call_later(LINGER_S, transport.abort)
+
+    @property
+    def is_congested(self) -> bool:
+        """Whether a response must wait. After a failed write, the transport discards data without
+        pausing, and reports the loss only in a later event loop iteration.
+        """
+        return self.write_paused or self._transport is None or self._transport.is_closing()
 
     def write(self, data: bytes) -> None:
         """Writes response bytes, unless the connection is closed."""

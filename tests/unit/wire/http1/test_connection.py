@@ -361,6 +361,23 @@ def test_handler_is_notified_when_writable(manual: ManualHandler) -> None:
         assert not run(lambda: exchange.congested)
 
 
+def test_response_is_congested_once_a_write_has_failed(manual: ManualHandler) -> None:
+    """Otherwise a handler that writes until then would never return to the event loop."""
+
+    def write_to_closed_socket() -> bool:
+        raw.close()
+        for _ in range(1000):
+            exchange.write(bytes(65536))
+        return exchange.congested
+
+    with dial(manual.running.port) as raw:
+        exchange = manual.send_requests(raw, b"parts")
+        manual.running.run(lambda: exchange.begin(200, []))
+        raw.recv(1)  # a socket with unread data closes with a reset
+        assert manual.running.run(write_to_closed_socket)
+    assert manual.events.get(timeout=TIMEOUT_S) == "closed"
+
+
 def test_pipelining_flood_behind_streamed_response_closes_connection(manual: ManualHandler) -> None:
     with dial(manual.running.port) as raw:
         exchange = manual.send_requests(raw, b"parts")
