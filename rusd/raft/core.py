@@ -771,7 +771,7 @@ class RaftCore:
             self.leader_state.on_own_log_durable()
 
     def applied_to(self, index: int) -> None:
-        """Records that the entries up to `index` are applied, and resumes a deferred snapshot.
+        """Records that the entries up to `index` are applied, and resumes deferred messages.
 
         Raises LogError if those entries were not returned for applying.
         """
@@ -781,6 +781,8 @@ class RaftCore:
             held = self._deferred_snapshot
             self._deferred_snapshot = None
             self.step(held)
+        if self.leader_state is not None:
+            self.leader_state.on_applied()
 
     def apply_conf_change(self, change: ConfChange) -> None:
         """Switches to the configuration that results from `change`. Raises ConfChangeError."""

@@ -64,6 +64,8 @@ class Leader:
         self._uncommitted_bytes = 0
         self.last_conf_index = core.log.last_index
         """An upper bound on the index of the last configuration change in the log."""
+        self._deferred_conf_change: Message | None = None
+        """A forwarded configuration change that waits until the previous one is applied here."""
         self._step_down_commit = 0
         """The commit index at which this leader ceased to be a voter, or 0 while it is one. The
         leader steps down once a quorum of the remaining voters has acknowledged that commit index.
@@ -294,6 +296,9 @@ class Leader:
 
         A dropped proposal gets no reply; it times out on the follower. Proposals that were sent in
         another term are dropped, because the follower may have proposed their requests again.
+
+        A follower may apply a committed configuration change before the leader does, and propose
+        the next. That one is deferred, as if the network had delayed it.
         """
         if message.term != self.core.term:
             return
@@ -301,10 +306,19 @@ class Leader:
         kinds = {entry.kind for entry in entries}
         if len(kinds) != 1 or EntryKind.EPOCH in kinds:
             return
+        if _CONF_CHANGE in kinds and self.log.applied < self.last_conf_index <= self.log.commit:
+            self._deferred_conf_change = message
+            return
         try:
             self.propose([entry.data for entry in entries], kinds.pop())
         except (ProposalDroppedError, ConfChangeError):
             return
+
+    def on_applied(self) -> None:
+        """Resumes a deferred configuration change."""
+        if (message := self._deferred_conf_change) is not None:
+            self._deferred_conf_change = None
+            self.core.step(message)
 
     # Sending.
 

@@ -127,6 +127,32 @@ def test_follower_forwards_conf_change() -> None:
     assert net[2].node.conf_state == ConfState((1, 2, 3), (4,))
 
 
+def test_forwarded_conf_change_waits_until_the_leader_has_applied_the_previous_one() -> None:
+    net = RaftTestNetwork()
+    leader = net.elect(1)
+    leader.auto_apply = False
+    net[2].propose_conf_change(remove(3))
+    net.settle()
+    assert net[2].node.conf_state == ConfState((1, 2))
+    last_index = leader.node.last_index
+    net[2].propose_conf_change(add_learner(4))
+    net.settle()
+    assert leader.node.last_index == last_index
+    leader.apply()
+    leader.run()
+    net.settle()
+    assert net[2].node.conf_state == ConfState((1, 2), (4,))
+
+
+def test_forwarded_conf_change_is_dropped_while_another_is_uncommitted() -> None:
+    net = RaftTestNetwork()
+    net.elect(1)
+    net[2].propose_conf_change(add_learner(4))
+    net[3].propose_conf_change(add_learner(5))
+    net.settle()
+    assert net[1].node.conf_state == ConfState((1, 2, 3), (4,))
+
+
 def test_thesis_4_2_1_learner_is_brought_up_to_date_and_does_not_count() -> None:
     net = RaftTestNetwork((1, 2))
     net.add(3)
