@@ -12,6 +12,7 @@ from itertools import islice
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
+from rusd.runtime.steps import TimeSlice
 from rusd.wire.grpc import Code, Status
 from rusd.wire.http2.backpressure import BackpressureQueue
 from rusd.wire.http2.frames import (
@@ -523,8 +524,8 @@ class CallTable:
         self._dispatcher.message_scheduler.enqueue(self, self.user)
 
     def run_step(self) -> bool:
-        """Passes one buffered request message to the handler of the next stream in round-robin
-        order. Returns whether any stream is still waiting. Implements `Schedulable`.
+        """Passes buffered request messages to the handler of the next stream in round-robin order,
+        for one `TimeSlice`. Returns whether any stream is still waiting. Implements `Schedulable`.
         """
         streams = self._scheduled_streams
         if not streams:
@@ -533,8 +534,12 @@ class CallTable:
         del streams[stream]
         if stream.is_backpressured:
             return bool(streams)
+        # Not one message per step: scheduling it would cost more than a lease renewal does.
+        time_slice = TimeSlice(monotonic)
         try:
             self._deliver_message(stream)
+            while stream.can_deliver and not time_slice.is_over():
+                self._deliver_message(stream)
         except RequestRejectedError as rejection:
             self.abort(stream, rejection.status)
         if stream.closed:

@@ -255,6 +255,11 @@ class Stream(OpenCall):
         )
 
     @property
+    def can_deliver(self) -> bool:
+        """Whether a complete request message is buffered, and the handler may get it now."""
+        return self.handler is not None and self.reader.has_message and not self.is_backpressured
+
+    @property
     def backlog_bytes(self) -> int:
         """Bytes ahead of this stream's next message: its own send queue, plus the connection's
         unsent bytes.

@@ -42,13 +42,18 @@ async def wait_until_idle(memory: InMemoryConnection) -> None:
             await run_pending()
 
 
+@pytest.fixture
+def counting_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes each reading of the clock take 10 µs, however fast the machine is."""
+    clock = count(1.0, 10e-6).__next__
+    for module in ("round_robin", "http2.calls"):
+        monkeypatch.setattr(f"rusd.wire.{module}.monotonic", clock)
+
+
+@pytest.mark.usefixtures("counting_clock")
 @pytest.mark.parametrize("together", [True, False])
-async def test_message_burst_yields_to_other_connections_without_loss(
-    together: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_message_burst_yields_to_other_connections_without_loss(together: bool) -> None:
     """Covers both many messages per frame and one frame per message."""
-    # Each reading of the clock takes 10 µs, however fast the machine is.
-    monkeypatch.setattr("rusd.wire.round_robin.monotonic", count(1.0, 10e-6).__next__)
     memory = InMemoryConnection(window=2**20)
     other = InMemoryConnection(beside=memory)
     await memory.feed(MAX_WINDOW_UPDATE, memory.headers(1, "Bidi"))
@@ -59,6 +64,21 @@ async def test_message_burst_yields_to_other_connections_without_loss(
     await run_pending()
     assert echoed(other, 1) == prefixed(b"one")
     assert 0 < len(echoed(memory, 1)) < len(_BODY) // 2
+    await wait_until_idle(memory)
+    assert echoed(memory, 1) == _BODY
+
+
+@pytest.mark.usefixtures("counting_clock")
+async def test_postponed_messages_are_delivered_for_a_whole_step() -> None:
+    """On a starved CPU there is only one step per iteration, and lease renewals must keep up."""
+    memory = InMemoryConnection(window=2**20)
+    await memory.feed(MAX_WINDOW_UPDATE, memory.headers(1, "Bidi"))
+    (stream,) = memory.calls.streams.full_streams()
+    memory.connection.data_received(data_frames(1, _BODY, last=True))
+    assert stream.delivery_postponed
+    before = stream.messages_received
+    assert memory.calls.run_step()
+    assert stream.messages_received - before == pytest.approx(100, abs=2)
     await wait_until_idle(memory)
     assert echoed(memory, 1) == _BODY
 
