@@ -321,6 +321,7 @@ class ArchiveRun(ClusterTestbed):
         if self.world.rng.random() < 0.5:  # keeps its place in the hash chain
             header.end.index += 1
             self.store.put(name, with_first_header(content, header))
+            self._restore()  # before a later segment contradicts it
             return
         other = Keyring.load(str(self._directory / "other-key")).keys[0]
         key = self.world.rng.choice((PLAINTEXT, other, replace(other, id=header.key_id)))
