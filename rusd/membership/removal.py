@@ -34,13 +34,23 @@ class RemovalHandler:
         self._log = log
         self._loop = asyncio.get_running_loop()
         self._removal_task: asyncio.Task[None] | None = None
+        self._is_stopped = False
         self._peers_reporting_removal: set[int] = set()
         """The IDs of the peers that have refused this member's connections because it was removed
         from the cluster.
         """
         replica.on_leader_change.append(self._exit_later_if_removed)
         replica.on_conf_change.append(self._exit_later_if_removed)
+
+    def start(self) -> None:
+        """Schedules the exit if the recovered log already has this member's removal."""
         self._exit_later_if_removed()
+
+    def stop(self) -> None:
+        """Cancels the probes in flight, and ignores later timers and rejections."""
+        self._is_stopped = True
+        if self._removal_task is not None:
+            self._removal_task.cancel()
 
     def _exit_later_if_removed(self) -> None:
         # Until the other members know of the removal, they may need this member's vote to elect a
@@ -73,7 +83,7 @@ class RemovalHandler:
             self._start_removal_task()
 
     def _start_removal_task(self) -> None:
-        if self._removal_task is None:
+        if self._removal_task is None and not self._is_stopped:
             self._removal_task = self._loop.create_task(self._handle_removal())
 
     async def _handle_removal(self) -> None:

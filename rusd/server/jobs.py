@@ -307,7 +307,7 @@ class BackgroundJobs:
         )
         consensus.entry_applier.on_epoch.append(self._identity_file.update)
         consensus.replica.on_conf_change.append(self._identity_file.update)
-        removal = RemovalHandler(
+        self._removal = RemovalHandler(
             consensus.replica,
             storage.membership,
             consensus.raft_transport,
@@ -316,7 +316,7 @@ class BackgroundJobs:
             self._shutdown_callbacks.removed,
             self._log,
         )
-        consensus.on_rejected_as_removed.append(removal.on_rejected_as_removed)
+        consensus.on_rejected_as_removed.append(self._removal.on_rejected_as_removed)
 
     def _jobs_in_start_order(
         self, config: Config, storage: Storage, consensus: Consensus
@@ -333,6 +333,7 @@ class BackgroundJobs:
             self.upgrade_finalizer,
             self._resolutions,
             self.history_monitor,
+            self._removal,
             self._promoter,
             self._repair,
         ]
