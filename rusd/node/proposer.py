@@ -219,7 +219,7 @@ class Proposer:
     def _resize_overflow(self) -> bool:
         """Borrows or returns memory. Returns False if the queue needs more than it can get."""
         overflow = self._overflow
-        return overflow is not None and overflow.try_resize(max(0, self._excess_bytes()))
+        return overflow is not None and overflow.try_resize_for_requests(self._excess_bytes())
 
     def _make_room(self, newest: EntryRequest) -> bool:
         """Rejects at least as many bytes of the heaviest clients' requests as `newest` has added

@@ -71,6 +71,7 @@ class Reservation:
         self.size_bytes = 0
         self.waiter: _Waiter | None = None
         self._needed_bytes = 0
+        self._request_bytes = 0
 
     def take(self, size: int) -> None:
         """Covers `size` more bytes that are about to be allocated.
@@ -113,6 +114,15 @@ class Reservation:
         self._budget.add_reserved(size - self.size_bytes)
         self.size_bytes = size
 
+    def cover_request(self, size: int) -> None:
+        """Declares that `size` of the reserved bytes are a request that its service may queue."""
+        self._budget.reserved_request_bytes += size - self._request_bytes
+        self._request_bytes = size
+
+    def try_resize_for_requests(self, size: int) -> bool:
+        """Like `try_resize`, for queued requests. Those with a reservation do not count twice."""
+        return self.try_resize(max(0, size - self._budget.reserved_request_bytes))
+
     def set_client_paced(self, *, is_paced: bool) -> None:
         """Sets whether the release depends on the client sending or reading. If so, the memory
         counts against its connection if that is slow.
@@ -127,6 +137,7 @@ class Reservation:
         self.set_client_paced(is_paced=False)
         self._needed_bytes = 0
         if self.size_bytes:
+            self.cover_request(0)
             self.resize(0)
         if self.waiter is not None:
             self.waiter = None
@@ -199,6 +210,8 @@ class MemoryBudget:
         self.connections: Collection[MemoryConsumer] = ()
         self.client_paced: set[Reservation] = set()
         self.reserved_bytes = 0
+        self.reserved_request_bytes = 0
+        """The total of `Reservation.cover_request`."""
         self.is_tight = False
         """Whether over half is used, so that a connection with a backlog may buffer no more."""
         self.is_exhausted = False

@@ -146,6 +146,7 @@ class InboundFlow:
         """
         if reservation := self.reservations.get(stream.id):
             reservation.set_client_paced(is_paced=False)
+            reservation.cover_request(reservation.size_bytes // _REQUEST_COPIES)
 
     def retain(self, stream_id: int, size: int) -> None:
         """Counts a request of `size` bytes that its service keeps, until `forget`."""

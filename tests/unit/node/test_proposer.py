@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from unittest.mock import Mock
 
+import grpc
 import pytest
 
 from rusd.api import errors
@@ -31,6 +32,7 @@ from rusd.runtime import replicated_rules as rules
 from rusd.statemachine.entry import RequestKind, decode
 from rusd.statemachine.membership import LastVoterError, MemberAction, MemberChange
 from rusd.wire.grpc import Code, Status
+from rusd.wire.memory_budget import Reservation
 from tests.support.gc_cycles import find_cyclic_garbage
 from tests.support.inprocess_cluster import BlockableDisk, put_revision
 from tests.support.inprocess_member import (
@@ -38,9 +40,11 @@ from tests.support.inprocess_member import (
     WAIT_TIMEOUT_S,
     ResponseRecorder,
     RunningMember,
+    in_process_server,
     running,
     until,
 )
+from tests.support.methods import UNARY_METHODS
 
 
 @asynccontextmanager
@@ -92,6 +96,42 @@ async def test_full_queue_borrows_memory_and_rejects_only_without_any(
         await caller.wait_response(3)
         assert not memory.reserved_bytes
         assert member.put(caller, 6), "the queue accepts requests again"
+
+
+async def test_large_writes_wait_for_memory_and_are_not_rejected(tmp_path: Path) -> None:
+    """Their reservations fill the budget, so the queue could not borrow for them a second time."""
+    limits = ProposalLimits(max_queued_bytes=1 << 20, request_timeout_s=WAIT_TIMEOUT_S)
+    async with member_with_stalled_disk(tmp_path, limits) as (member, disk, _):
+        memory = member.services.pipeline.memory
+        server = in_process_server(member.services, member.log)
+        memory.resize(64 << 20)
+        await server.listen("127.0.0.1", 0)
+        async with grpc.aio.insecure_channel(f"127.0.0.1:{server.addresses[0][1]}") as channel:
+            put = channel.unary_unary(UNARY_METHODS[PutRequest].path)
+            message = PutRequest(key=b"large", value=bytes(150_000)).SerializeToString()
+            calls = [put(message) for _ in range(120)]
+
+            def admitted_count() -> int:
+                return member.proposer.queued[0] + member.proposer.failed_requests
+
+            await until(lambda: memory.waiting_count and admitted_count() >= 70, "a full budget")
+            disk.unblock()
+            assert {await call.code() for call in calls} == {grpc.StatusCode.OK}
+        await server.close()
+        assert not memory.reserved_request_bytes
+
+
+async def test_queued_request_counts_again_once_its_call_is_cancelled(tmp_path: Path) -> None:
+    limits = ProposalLimits(max_queued_bytes=1000)
+    async with member_with_stalled_disk(tmp_path, limits) as (member, _, caller):
+        memory = member.services.pipeline.memory
+        memory.resize(100_000)
+        reservation = Reservation(memory, ("", ""))
+        reservation.resize(100_000)
+        reservation.cover_request(100_000)
+        assert [member.put(caller, tag, value=bytes(48_000)) for tag in (1, 2)] == [True, True]
+        reservation.release()
+        assert not member.put(caller, 3)
 
 
 async def test_queued_and_inflight_requests_time_out(tmp_path: Path) -> None:
