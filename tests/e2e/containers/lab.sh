@@ -10,6 +10,7 @@
 # packages kubernetes-node, kubernetes-server, kubernetes-client and coredns install them, and Go, which builds etcd and
 # a provisioner of volumes. From Debian it needs containerd, containernetworking-plugins, conntrack, debootstrap,
 # iproute2 and iptables. Only one lab can run on a machine, because kubelets share the control group "kubepods".
+# The kubelet evicts pods unless 15 % of the file system is free.
 set -Eeuo pipefail
 
 step() { printf '%3d s: %s\n' $SECONDS "$*"; }
