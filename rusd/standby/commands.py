@@ -35,7 +35,7 @@ from rusd.standby.promotion import NO_FENCE, check_pause
 from rusd.standby.reads import RETRY_INTERVAL_S
 from rusd.standby.remote import CALL_TIMEOUT_S, Observation, RemoteCluster, explain
 from rusd.standby.target_leases import renewal_warnings
-from rusd.standby.users import has_same_auth
+from rusd.standby.users import copy_passwords, has_same_auth
 from rusd.standby.verify import Verifier
 from rusd.statemachine.standby import FAILBACK_PHASES
 
@@ -182,6 +182,8 @@ class StandbyCommands:
         monitor = self._monitor
         source = await monitor.observe()
         if not await context.wait_until(lambda: not monitor.are_passwords_outdated, CALL_TIMEOUT_S):
+            await copy_passwords(context, monitor)  # the leader's job pauses after each snapshot
+        if monitor.are_passwords_outdated:
             raise StandbyError(
                 "the source's changed users or roles have not been copied yet;"
                 " see `rusd standby status`, and try again"

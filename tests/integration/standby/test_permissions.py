@@ -229,6 +229,25 @@ def test_only_root_logs_in_with_outdated_passwords_and_no_source(lab: Lab, etcd:
     call(standby, pb.PromoteRequest(force=True), "root")
 
 
+@pytest.mark.soak
+def test_promotion_copies_the_passwords_that_the_leader_has_not(lab: Lab, etcd: Member) -> None:
+    standby = lab.cluster(
+        rusd_command(), f"--standby-of={etcd.client_url}", *lab.root_credentials()
+    )
+    leader = standby.leader()
+    follower = next(each for each in standby.members if each is not leader)
+    enable_auth(etcd)
+    reads = partial(is_accepted, leader, _LOCAL_READ, "app")
+    wait_for(reads, CONVERGENCE_TIMEOUT_S, "the users")
+    block_snapshots(leader)
+    call(etcd, rpc.AuthUserChangePasswordRequest(name="app", password="new"), "root")
+    assert "File exists" in refusal(leader, pb.PromoteRequest(), "root")
+    assert not corrupt_alarms(etcd, "root")
+    promote(follower, "root")
+    etcd.kill()
+    assert is_accepted(follower, _LOCAL_READ, "app", "new")
+
+
 def test_standby_does_not_enable_auth_without_roots_password(lab: Lab, etcd: Member) -> None:
     standby = lab.standby(etcd, *lab.root_credentials())
     block_snapshots(standby)
