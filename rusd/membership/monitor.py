@@ -294,6 +294,14 @@ class HistoryMonitor:
         is_conflict = divergence is not None and not divergence.is_loss
         verdict = ConflictVerdict.STOP if is_conflict else conflicts.assess_conflict(view)
         verdict = self._allow_for_election(verdict)
+        # Too few of the peers that this member knows may be left to report its removal.
+        if (
+            verdict is ConflictVerdict.UNLISTED
+            and conflicts.confirms_removal(view)
+            and self._may_replace_own_data(view)
+            and self._rejoin_as_successor(view)
+        ):
+            return
         self._record_verdict(view, verdict)
         self._disconnect_conflicting_peers(view)
         chosen = find_superseding_peer(
@@ -439,15 +447,23 @@ class HistoryMonitor:
                 RestartRequest(DataDirState.CORRUPT, summary, corruption_reporter.last_error)
             )
             return True
-        for reply in view.probe_results:
-            for member in reply.state.members:
-                is_successor = sorted_peer_urls(
-                    member.peerURLs
-                ) == summary.own_urls and is_auto_added(member)
-                if is_successor and summary.member_id != member.ID:
-                    self._request_restart(RestartRequest(DataDirState.STALE, summary))
-                    return True
-        return False
+        return self._rejoin_as_successor(view)
+
+    def _rejoin_as_successor(self, view: ClusterView) -> bool:
+        """Requests a restart to rejoin, if the cluster has given this removed member's peer URLs to
+        a replacement. Returns whether it has.
+        """
+        summary = self.data_summary()
+        has_successor = any(
+            sorted_peer_urls(member.peerURLs) == summary.own_urls
+            and is_auto_added(member)
+            and summary.member_id != member.ID
+            for reply in view.probe_results
+            for member in reply.state.members
+        )
+        if has_successor:
+            self._request_restart(RestartRequest(DataDirState.STALE, summary))
+        return has_successor
 
     def _process_state(self) -> pb.ProcessState:
         membership = self._membership

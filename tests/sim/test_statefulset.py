@@ -7,6 +7,7 @@ import pytest
 from rusd import is_compiled
 from rusd.membership.conflicts import ConflictVerdict
 from rusd.pb.rpc_pb2 import CORRUPT, AlarmRequest
+from tests.sim.safety import serves
 from tests.sim.statefulset import StatefulSetRun
 from tests.sim.testbed import client_url
 
@@ -98,6 +99,32 @@ def test_rollback_readmits_the_members_that_a_failed_upgrade_removed(
     assert len(release.member_ids()) == 1, "the restarting pods must not add themselves"
     assert release.upgrade(3) == ""
     release.settle()
+
+
+def test_member_that_missed_its_removal_rejoins_although_one_peer_is_left(
+    release: StatefulSetRun,
+) -> None:
+    release.install(3)
+    release.crash("m1")
+    assert release.upgrade(1) == ""
+    assert release.upgrade(2) == ""
+    assert release.run_with_writes(30.0, lambda: serves(release.members["m1"]))
+    assert release.counts["quarantines"] == 1
+
+
+def test_member_keeps_its_data_if_a_forced_cluster_has_added_its_peer_urls(
+    release: StatefulSetRun,
+) -> None:
+    release.install(3)
+    release.scale(0)
+    release.members["m0"].flags.insert(-1, "--force-new-cluster")
+    release.apply(1)
+    release.settle()
+    assert release.upgrade(2) == ""
+    release.run_with_writes(30.0)
+    monitor = release.members["m1"].opened.jobs.history_monitor
+    assert monitor.conflict_verdict is ConflictVerdict.PEER_CONFLICTS
+    assert release.counts["quarantines"] == 0
 
 
 @pytest.mark.slow
