@@ -123,6 +123,12 @@ class LeaseExpirer:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
+        self.checkpoint_all()
+
+    def checkpoint_all(self) -> None:
+        """On the leader, proposes a checkpoint of every lease, so that the next leader continues
+        their countdowns.
+        """
         if self._is_expiring:
             self._checkpoint(self._lessor)
 

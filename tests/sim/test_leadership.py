@@ -9,7 +9,7 @@ import pytest
 from rusd import is_compiled
 from rusd.maintenance.diagnostics import DoctorCheck
 from rusd.node.leadership.ranking import TransferReason
-from rusd.pb.rpc_pb2 import DeleteRangeRequest, MoveLeaderRequest
+from rusd.pb.rpc_pb2 import DeleteRangeRequest, LeaseGrantRequest, MoveLeaderRequest
 from rusd.raft.message import MessageKind
 from rusd.raft.progress import ProgressState
 from tests.sim.gray_links import DELAYED, MTU_BLACK_HOLE, STUCK_CONNECTION, THROTTLED, GrayFault
@@ -292,6 +292,16 @@ def test_tie_breaker_leads_only_while_it_must(bed: LeadershipTestbed) -> None:
     bed.sleep(15)
     assert bed.leaders == ["m3", "m2"]
     assert bed.reasons("m3") == {"leader-priority"}
+
+
+def test_priority_transfer_continues_the_countdown_of_leases(bed: LeadershipTestbed) -> None:
+    bed.begin(0, 1, 0)
+    request = LeaseGrantRequest(ID=1, TTL=60).SerializeToString()
+    bed.members["m1"].call("/etcdserverpb.Lease/LeaseGrant", request, lambda _: None)
+    bed.sleep(20)
+    assert bed.leaders == ["m2"]
+    lessor = bed.members["m2"].opened.storage.lessor
+    assert 40 <= lessor.seconds_left(lessor.get(1)) < 43
 
 
 def test_priority_waits_for_lagging_voter(bed: LeadershipTestbed) -> None:

@@ -143,6 +143,8 @@ class LeadershipPolicy:
         self._remediation_log = remediation_log
         self._log = log
         self._loop = replica.loop
+        self.on_priority_transfer: list[Callable[[], None]] = []
+        """Callbacks that may propose a healthy leader's last entries before it yields."""
         self._problems: dict[TransferReason, Callable[[], object]] = {}
         self._latent_problems: dict[TransferReason, Callable[[], object]] = {}
         self._periodic = PeriodicTask(PROBE_INTERVAL_S, self._tick, run_at_start=True)
@@ -432,6 +434,10 @@ class LeadershipPolicy:
         kind = "leader-" + reason.name.lower().replace("_", "-")
         self._remediation_log.record(kind, _describe(reason), to=f"{target:x}")
         explanation = _RULES[reason].explanation
+        if reason is TransferReason.PRIORITY:
+            for callback in self.on_priority_transfer:
+                callback()
+            await asyncio.sleep(0)  # the transfer would hold back their proposals
         if reason is not TransferReason.NO_PROGRESS:
             with suppress(LeaderTransferError, TimeoutError):
                 async with asyncio.timeout(self._links.stall_timeout_s):
