@@ -744,8 +744,8 @@ MUTATIONS: Final = {
     ),
     "removed-rejoins": SourceMutation(
         "membership/monitor.py",
-        "if is_successor and summary.member_id != member.ID:",
-        "if True:",
+        "has_successor = any(",
+        "has_successor = True or any(",
         (f"{_STARTUP_SLOW}::test_removed_member_neither_rejoins_nor_bootstraps",),
     ),
     "even-voters": SourceMutation(
