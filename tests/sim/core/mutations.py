@@ -132,7 +132,7 @@ MUTATIONS: Final[dict[str, FunctionMutation]] = {
         Leader.report_snapshot, "if progress is None", "if not ok or progress is None"
     ),
     "never-probe-again": FunctionMutation(
-        Leader._on_heartbeat_reply, "progress.probe_sent = False", "pass"
+        Leader._on_heartbeat_reply, "progress.probe_sent = False", "if progress.probe_sent: return"
     ),
     "transfer-for-ever": FunctionMutation(
         Leader._end_transfer,
