@@ -116,6 +116,9 @@ def test_change_of_users_under_the_fence_of_etcd35_is_not_copied(
         call(etcd, rpc.AuthUserRevokeRoleRequest(name="app", role="root"), "root")
         call(standby, pb.FollowRequest(remote={"endpoints": [etcd.client_url]}), "root")
     put(etcd, "k", user="root")
+    # A token from before the standby has seen the changed users is rejected once it does.
+    reads = partial(is_accepted, standby, rpc.RangeRequest(key=b"k"), "root")
+    wait_for(reads, CONVERGENCE_TIMEOUT_S, "a linearizable read")
     promote(standby, "root")
     assert keys_at(standby, user="root")
 
