@@ -66,7 +66,7 @@ async def replay_revision(target: RemoteMember, revision: StoredRevision) -> Non
     # Two guards keep a delayed duplicate from being applied. The comparison fails once this
     # revision exists, unless the key has been deleted again. The read fails once the target is
     # compacted.
-    if len(operations) != _DEFAULT_MAX_TXN_OPS and revision.number > 2:
+    if len(operations) != _DEFAULT_MAX_TXN_OPS:
         read = rpc.RangeRequest(key=b"\0", revision=revision.number - 1, count_only=True)
         operations.insert(0, rpc.RequestOp(request_range=read))
     unchanged = rpc.Compare(

@@ -67,6 +67,7 @@ class StandbyRun(ClusterTestbed):
         tasks: Sequence[str] = (),
         faults: Sequence[str] = (),
         fault_rate: float = 0.04,
+        only_step: str = "",
         sizes: Sequence[int] = (1, 1, 3),
         has_auth: bool | None = None,
     ) -> None:
@@ -79,7 +80,7 @@ class StandbyRun(ClusterTestbed):
         self.network.mean_latency_s = rng.choice((0.0005, 0.002, 0.01))
         # A run with few kinds of faults is more likely to combine them.
         faults = faults or [*rng.sample(FAULTS, rng.randint(1, 6)), *rng.sample(CALL_FAULTS, 2)]
-        self._faults = StepFaults(self, faults, watch_lag_s=rng.choice((0.0, 0.05, 0.3)))
+        self._faults = StepFaults(self, faults, rng.choice((0.0, 0.05, 0.3)), only_step)
         self.standby_checker = StandbyChecker(self.world, self._faults.on_role_change)
         self.clients = StandbyClients(self.network, self.standby_checker, self.counts, self.trace)
         self._last_command: tuple[ClusterRecord, Any] | None = None

@@ -48,8 +48,12 @@ _CALL_HELPER_MODULES: Final = ("rusd.standby.remote", "rusd.standby.monitor")
 class StepFaults:
     """The nemesis. Each fault heals after a while, but a late call waits for a later step."""
 
-    def __init__(self, run: StandbyRun, faults: Iterable[str], watch_lag_s: float) -> None:
+    def __init__(
+        self, run: StandbyRun, faults: Iterable[str], watch_lag_s: float, only_step: str
+    ) -> None:
+        """Only the steps whose names contain `only_step` get faults."""
         self._run = run
+        self._only_step = only_step
         self._world = run.world
         self._network = run.network
         self._faults = tuple(faults)
@@ -120,7 +124,7 @@ class StepFaults:
         run = self._run
         rng = self._world.rng
         occurrence = self._occurrences[site] = self._occurrences[site] + 1
-        if not self._remaining or occurrence > _MAX_OCCURRENCES:
+        if not self._remaining or occurrence > _MAX_OCCURRENCES or self._only_step not in site[0]:
             return
         if rng.random() >= self._rate * weight / occurrence:
             return

@@ -43,6 +43,13 @@ SCENARIOS: Final[dict[str, dict[str, Any]]] = {
         "faults": ("deliver late", "deliver late", "abort"),
         "fault_rate": 0.15,
     },
+    "late-transactions": {
+        **_SMALL,
+        "tasks": ("replay",),
+        "faults": ("deliver late",),
+        "fault_rate": 0.3,
+        "only_step": "replay_revision",
+    },
 }
 """The arguments of `StandbyRun`, by scenario name."""
 
@@ -105,7 +112,7 @@ MUTATIONS: Final[dict[str, FunctionMutation]] = {
         replay.replay_revision,
         "rpc.TxnRequest(compare=[unchanged], success=operations)",
         "rpc.TxnRequest(success=[x for x in operations if not x.HasField('request_range')])",
-        "late-replays",
+        "late-transactions",
     ),
     "reseed-without-compacted-deletes": FunctionMutation(
         seed._find_deleted_keys, "return deleted", "return []", "reseeding"
