@@ -44,6 +44,20 @@ A failure stays above the first pass that follows it.
 
 Machines: {machines}.
 
+## Known failures
+
+These seeds fail, and their causes are known. None violates a safety invariant.
+
+| job | seed | cause |
+| --- | --- | --- |
+| `sim` | 1798533239000028 | Two of three voters lose their disks. A member reports that, and the \
+check accepts no such error. |
+| `sim` | 1798535348000311 | A joining member waits 30 s for a peer that has failed silently. |
+| `sim-standby` | 1798535749000255 | A failback replays one revision at a time, barely faster than \
+clients write. It takes 114 s, and the check allows 90 s. |
+| `load` | 1798524324 | Flaky. Clients see the end of a killed server's streams over 2 s after its \
+restart. etcd has failed in the same way. |
+
 ## Never run
 
 * **Production use**, a Jepsen analysis, or an independent security audit.
