@@ -11,6 +11,7 @@ its log or quorum is blocked. Leases that expire during one get a bounded grace 
 
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
+from heapq import nsmallest
 from itertools import islice
 from math import inf
 from typing import Final
@@ -123,14 +124,16 @@ class LeaseExpirer:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        self.checkpoint_all()
-
-    def checkpoint_all(self) -> None:
-        """On the leader, proposes a checkpoint of every lease, so that the next leader continues
-        their countdowns.
-        """
         if self._is_expiring:
             self._checkpoint(self._lessor)
+
+    def checkpoint_before_transfer(self) -> None:
+        """On the leader, checkpoints the leases that expire first, so that the next leader
+        continues their countdowns. It proposes one request, because writes wait for all of them.
+        """
+        if self._is_expiring:
+            lessor = self._lessor
+            self._checkpoint(nsmallest(_MAX_CHECKPOINTS_PER_REQUEST, lessor, lessor.seconds_left))
 
     def restore_full_ttl(self, lease: Lease, caller: Responder) -> None:
         """Proposes a lease checkpoint that resets the persisted remaining TTL to the full TTL, for
