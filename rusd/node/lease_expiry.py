@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Iterator
 from heapq import nsmallest
 from itertools import islice
 from math import inf
+from operator import attrgetter
 from typing import Final
 
 from rusd.node.proposal import MEMBER_CALLER
@@ -132,8 +133,8 @@ class LeaseExpirer:
         continues their countdowns. It proposes one request, because writes wait for all of them.
         """
         if self._is_expiring:
-            lessor = self._lessor
-            self._checkpoint(nsmallest(_MAX_CHECKPOINTS_PER_REQUEST, lessor, lessor.seconds_left))
+            expiry = attrgetter("expires_at")
+            self._checkpoint(nsmallest(_MAX_CHECKPOINTS_PER_REQUEST, self._lessor, key=expiry))
 
     def restore_full_ttl(self, lease: Lease, caller: Responder) -> None:
         """Proposes a lease checkpoint that resets the persisted remaining TTL to the full TTL, for
