@@ -71,11 +71,11 @@ async def call_as_non_member(
                     continue
                 call = _OneShotCall()
                 try:
-                    connection.set_handler(call)
+                    connection.set_handler(call, pings=True)
                     connection.enqueue(encode_rpc_request(RpcRequest(1, method, timeout, body)))
                     connection.flush()
                     connection.resume()
-                    return await call.response
+                    return await call.wait(connection, context.limits.ping_interval)
                 except (PeerCallError, PeerUnreachableError) as failure:
                     error = partial(type(failure), str(failure))
                 finally:
@@ -91,22 +91,33 @@ class _OneShotCall:
     """
 
     def __init__(self) -> None:
-        self.response: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        self._response: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+
+    async def wait(self, connection: PeerConnection, ping_interval_s: float) -> bytes:
+        """Returns the response. Pings tell a slow peer from one that has failed silently."""
+        try:
+            while not (await asyncio.wait([self._response], timeout=ping_interval_s))[0]:
+                connection.check_liveness(asyncio.get_running_loop().time())
+            return self._response.result()
+        finally:
+            self._response.cancel()
 
     def handle_frames(self, _connection: PeerConnection, frames: FrameIterator) -> None:
         for kind, payload in frames:
+            if kind == FrameKind.PONG:
+                continue
             if kind != FrameKind.ANSWER:
                 raise PeerProtocolError(f"unexpected frame of kind {kind}")
             response = decode_rpc_response(payload)
-            if self.response.done():
+            if self._response.done():
                 continue
             if response.error is None:
-                self.response.set_result(response.body)
+                self._response.set_result(response.body)
             else:
-                self.response.set_exception(PeerCallError(response.error))
+                self._response.set_exception(PeerCallError(response.error))
 
     def on_connection_lost(self, _connection: PeerConnection, reason: str) -> None:
-        if not self.response.done():
-            self.response.set_exception(
+        if not self._response.done():
+            self._response.set_exception(
                 PeerUnreachableError(f"connection lost before the response: {reason}")
             )

@@ -550,13 +550,16 @@ class _NonMemberSession:
 
     def handle_frames(self, connection: PeerConnection, frames: FrameIterator) -> None:
         for kind, payload in frames:
-            if kind != FrameKind.CALL:
+            if kind == FrameKind.PING:
+                connection.enqueue(PONG_FRAME)
+            elif kind == FrameKind.CALL:
+                call = decode_rpc_request(payload)
+                public = call.method in self._acceptor.public_methods
+                self._rpc_dispatcher.dispatch(
+                    call, self._acceptor.rpc_handlers.get(call.method) if public else None
+                )
+            else:
                 raise PeerProtocolError(f"unexpected frame of kind {kind}")
-            call = decode_rpc_request(payload)
-            public = call.method in self._acceptor.public_methods
-            self._rpc_dispatcher.dispatch(
-                call, self._acceptor.rpc_handlers.get(call.method) if public else None
-            )
             connection.flush()
             return
 

@@ -17,6 +17,7 @@ from typing import Any, Final
 from greenlet import getcurrent
 
 from rusd.peers.errors import HandshakeRejectedError, PeerCallError, PeerUnreachableError
+from rusd.peers.limits import PeerLimits
 from rusd.peers.protocol import (
     BULK_MESSAGE_KINDS,
     CommittedHistory,
@@ -43,6 +44,7 @@ _FAILURE_DETECTION_S: Final = 0.5
 _DIAL_ROUND_TRIPS: Final = 3
 """The handshakes of TCP, TLS and the peer protocol."""
 _NO_FAULT: Final = GrayFault()
+_LIMITS: Final = PeerLimits()
 
 
 class SimulatedNetwork:
@@ -232,6 +234,14 @@ class SimulatedNetwork:
                 return
             callee = self.members[receiver]
             callee.machine.post(handle, callee)
+            if not sender:
+                self.world.call_later(_LIMITS.ping_interval, ping, callee)
+
+        def ping(callee: SimulatedPeerTransport) -> None:
+            if not callee.machine.alive:
+                self.world.call_later(_LIMITS.read_timeout + _LIMITS.ping_interval, unreachable)
+            elif caller.alive and not response.done():
+                self.world.call_later(_LIMITS.ping_interval, ping, callee)
 
         def handle(callee: SimulatedPeerTransport) -> None:
             callee.machine.loop.create_task(work(callee))

@@ -185,6 +185,24 @@ async def test_non_member_can_call_only_public_methods() -> None:
     server.close()
 
 
+async def test_non_member_waits_for_a_slow_peer_but_not_for_a_silent_one() -> None:
+    async def respond_late(_member: int, body: bytes) -> bytes:
+        await asyncio.sleep(1.5 * PeerLimits().read_timeout)
+        return body
+
+    node = Node(1)
+    node.peers.register_rpc_handler(PeerMethod.PROBE, respond_late, public=True)
+    node.peers.register_rpc_handler(PeerMethod.REJOIN, blocked := BlockingHandler(), public=True)
+    async with listening(node), Relay(node.port) as relay:
+        slow = asyncio.create_task(call_as_non_member([node.url], PeerMethod.PROBE, b"late", 30))
+        lost = asyncio.create_task(call_as_non_member([relay.url], PeerMethod.REJOIN, b"", 30))
+        await blocked.started.wait()
+        relay.blackhole()
+        with pytest.raises(PeerUnreachableError, match="nothing was received"):
+            await lost
+        assert await slow == b"late"
+
+
 # Streams
 
 
