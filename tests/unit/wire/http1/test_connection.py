@@ -5,12 +5,12 @@ import queue
 import socket
 import time
 from collections.abc import Iterator
-from select import select
 
 import pytest
 
 from rusd.wire.http import HttpExchange, HttpRequest, HttpResponse
 from rusd.wire.server import ServerLimits
+from tests.support.files import count_readable
 from tests.support.wire.harness import TIMEOUT_S, RunningServer, dial, read_until_closed, serving
 
 
@@ -207,7 +207,7 @@ def test_slow_upload_continues_while_it_progresses() -> None:
         running.dial_and_send(STALLED_REQUESTS["head"]) as later,
     ):
         sent = 0
-        while not select([later], [], [], 0.05)[0]:  # until the timeout has passed for both
+        while not count_readable([later], 0.05):  # until the timeout has passed for both
             sent += raw.send(b"a")
         assert round_trip(raw, bytes(10_000 - sent)).startswith(b"HTTP/1.1 200 ")
 
