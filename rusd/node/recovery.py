@@ -115,7 +115,7 @@ def _initialize_member(
             ConsistentIndex(BOOTSTRAP_SNAPSHOT.term, BOOTSTRAP_SNAPSHOT.index)
         )
         if not wal.hard_state.term:  # a term must never decrease
-            wal.append((), HardState(term=BOOTSTRAP_SNAPSHOT.term, commit=BOOTSTRAP_SNAPSHOT.index))
+            wal.append((), HardState(term=BOOTSTRAP_SNAPSHOT.term))
         wal.record_snapshot(BOOTSTRAP_SNAPSHOT.index, BOOTSTRAP_SNAPSHOT.term)
         keyspace.set_state_row(*feature_level_row(level))
         keyspace.set_state_row(*epoch_row(EMPTY_CLUSTER_EPOCH))
@@ -158,8 +158,8 @@ def _restore_applied_term(wal: Wal, applied_term: int) -> None:
 
 
 def _check_wal_covers(wal: Wal, applied: int) -> None:
-    """Raises CorruptDataDirError if the WAL ends before the backend's applied index, or starts
-    after it with a gap.
+    """Raises CorruptDataDirError if the WAL ends before the backend's applied index or its own
+    commit index, or starts after the applied index with a gap.
     """
     if wal.last_index and wal.first_index > applied + 1:
         raise CorruptDataDirError(
@@ -170,6 +170,11 @@ def _check_wal_covers(wal: Wal, applied: int) -> None:
         raise CorruptDataDirError(
             f"the keyspace has entries up to {applied}, the log ends at {wal.last_index}: "
             "the end of the log is missing"
+        )
+    if wal.hard_state.commit > wal.last_index:
+        raise CorruptDataDirError(
+            f"entries up to {wal.hard_state.commit} are committed, the log ends at "
+            f"{wal.last_index}: the end of the log is missing"
         )
 
 
@@ -190,12 +195,11 @@ def _load_raft_state(wal: Wal, applier: Applier) -> InitialState:
     term, position, requests = applier.keyspace.consistent_index
     state = wal.hard_state
     # An entry that is even partly applied was committed, although the stored commit index may be
-    # older. After a crash during a snapshot installation, that index may also be past the end of
-    # the log.
+    # older.
     following = next(wal.entries(position), None) if requests else None
     # If an earlier crash lost that entry, a deposed leader's first entry may be in its place.
     is_partly_applied = following is not None and following.kind != EntryKind.EPOCH
-    commit = max(min(state.commit, wal.last_index), position + (1 if is_partly_applied else 0))
+    commit = max(state.commit, position + (1 if is_partly_applied else 0))
     return InitialState(
         Snapshot(
             position,

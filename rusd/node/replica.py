@@ -591,11 +591,13 @@ class Replica:
         entries = ready.entries
 
         def install(wal: Wal) -> None:
+            # The term must be durable before the snapshot, and the commit index only after it. A
+            # crash in between leaves the old log, whose last entries may never have been committed.
             if hard_state is not None:
-                wal.write((), hard_state)
+                wal.sync()  # an earlier job may have raised the commit index
+                wal.write((), hard_state._replace(commit=wal.hard_state.commit))
             staged.install(wal)
-            if entries:
-                wal.write(entries, None)
+            wal.write(entries, hard_state)
 
         self._inflight_writes += 1
         self._wal_writer.submit(install, partial(self._on_snapshot_durable, ready, staged))

@@ -229,7 +229,8 @@ class Ready:
 
     1. Send `messages`. They need not wait for the disk.
     2. Install `snapshot`, if any, in place of the log and the state machine. Then append `entries`,
-       replacing those with the same or higher indexes, and write `hard_state`, if any.
+       replacing those with the same or higher indexes, and write `hard_state`, if any. Its commit
+       index must not be durable before the snapshot and the entries are.
     3. When these writes and those of all earlier `Ready` values are durable, send
        `messages_after_sync` (votes, vote requests and acknowledgements) and call `RawNode.advance`.
 

@@ -611,7 +611,7 @@ def read_past_corruption(directory: Path, first: int) -> ReadableWal:
                 log.last_index = _SNAPSHOT_RECORD.unpack(body)[0]
                 log.has_corrupt_tail = False
         if not log.has_corrupt_tail:
-            # A commit index past the end is that of a snapshot, which replaces these entries.
+            # A commit index past the end does not describe these entries.
             log.commit = commit if commit <= log.last_index else log.commit
     return log
 

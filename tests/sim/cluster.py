@@ -185,6 +185,8 @@ def draw_schedule(rng: Random) -> Schedule:
     ):
         if rng.random() < probability:
             faults += [kind] * rng.randint(1, max_weight)
+    if "kill while writing" in faults:
+        faults.append("kill while installing")
     seconds = rng.choice((10.0, 20.0, 40.0))
     writers = rng.randint(1, 6)
     return Schedule(
@@ -566,6 +568,23 @@ class SimulatedCluster(ClusterTestbed):
                     self._kill(each, rng.random() * seconds)
 
         member.machine.disk.on_next_fsync = kill
+
+    def _kill_while_installing(self, _member: SimulatedMember, _seconds: float) -> None:
+        """Kills each member at some fsync of its next snapshot installation."""
+        rng = self.world.rng
+
+        def on_fsync(member: SimulatedMember) -> None:
+            if self.is_healed or not member.is_running:
+                return
+            is_installing = member.member and member.opened.consensus.replica.is_installing_snapshot
+            if is_installing and rng.random() < 0.7:
+                self.count("interrupted installations")
+                self._kill(member, rng.random())
+            else:
+                member.machine.disk.on_next_fsync = partial(on_fsync, member)
+
+        for member in self.members.values():
+            member.machine.disk.on_next_fsync = partial(on_fsync, member)
 
     def _kill_all(self, _member: SimulatedMember, seconds: float) -> None:
         for member in self.members.values():

@@ -125,6 +125,12 @@ MUTATIONS: Final[dict[str, FunctionMutation]] = {
         "self._loop.call_soon_threadsafe(item[1])",
         "power-loss-during-fsync",
     ),
+    "commit-before-the-snapshot-is-in-place": FunctionMutation(
+        Replica._install_snapshot,
+        "hard_state._replace(commit=wal.hard_state.commit)",
+        "hard_state",
+        "crashes-during-snapshot-install",
+    ),
     "drop-the-log-before-the-flush": FunctionMutation(
         LogTruncator.truncate_if_due, "self._engine.flush)", "lambda: None)", "crashes-under-load"
     ),

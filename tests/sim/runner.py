@@ -187,6 +187,8 @@ def run_seeds(
     """
     started = time.monotonic()
     report = SeedReport(command=f"python -m {simulation.module}")
+    if is_compiled():
+        report.command += " --compiled"
     if scenario is not None:
         report.command += f" --scenario {scenario}"
     end = None if count is None else first + count
@@ -270,7 +272,7 @@ def main(simulation: Simulation) -> int:
     parser.add_argument(
         "--compiled",
         action="store_true",
-        help="use the compiled build: the same runs in half the time",
+        help="use the compiled build: twice as fast, but a seed may run differently",
     )
     options = parser.parse_args()
     if options.compiled and not is_compiled():

@@ -10,6 +10,7 @@ REQUIRED_EVENTS: Final[Mapping[str, tuple[str, ...]]] = {
     "power-loss-during-fsync": ("interrupted fsyncs",),
     "crashes-under-load": ("kill", "kill all", "events"),
     "reads-during-snapshot-install": ("snapshots", "responses"),
+    "crashes-during-snapshot-install": ("interrupted installations", "snapshots"),
     "follower-reads": ("follower reads", "added", "isolate pair"),
     "failover-after-snapshot": ("snapshots", "drop inbound and fail over"),
     "watches-and-leases-across-snapshots": ("snapshots", "events", "renewals"),
@@ -104,6 +105,11 @@ SCENARIOS: Final[Mapping[str, Mapping[str, Any]]] = {
         "client_pause_s": 0.3,
         "snapshot_latency_s": 0.1,
         "loop_interval_s": 0.03,
+    },
+    "crashes-during-snapshot-install": {
+        **_LAGGING_SCHEDULE,
+        "faults": ("isolate", "kill while installing"),
+        "fault_interval_s": 1.5,
     },
     "follower-reads": {
         **BASE_SCHEDULE,

@@ -74,8 +74,9 @@ class CoreDisk:
         if self.syncing_writes and rng.random() < 0.5:
             for ready in self.syncing_writes[: rng.randint(0, len(self.syncing_writes))]:
                 if ready.snapshot is not None and rng.random() < 0.5:
-                    # The hard state is written before the snapshot is put in place.
-                    self.hard_state = ready.hard_state or self.hard_state
+                    # The term and the vote are written before the snapshot is put in place.
+                    hard_state = ready.hard_state or self.hard_state
+                    self.hard_state = hard_state._replace(commit=self.hard_state.commit)
                     break
                 self._persist(ready)
         self.syncing_writes.clear()
@@ -99,8 +100,7 @@ class CoreDisk:
     def read(self, with_earlier: bool) -> InitialState:
         """The state that a member starts from. The log may overlap with the flushed state.
 
-        A crash in the middle of installing a snapshot may leave a commit index past the log. A
-        log that lacks the last flushed entry restarts after it, as in `rusd.node.recovery`.
+        A log that lacks the last flushed entry restarts after it, as in `rusd.node.recovery`.
         """
         if self.term(self.state.index) != self.state.term:
             self.base_index, self.base_term, self.log = self.state.index, self.state.term, []
@@ -109,7 +109,7 @@ class CoreDisk:
         if term < self.state.term:
             term = self.state.term
             vote = NO_MEMBER
-        self.hard_state = HardState(term, vote, min(commit, max(self.last_index, self.state.index)))
+        self.hard_state = HardState(term, vote, commit)
         return InitialState(self.state, self.hard_state, tuple(self.log[skip:]))
 
     def _persist(self, ready: Ready) -> None:

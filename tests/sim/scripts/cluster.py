@@ -5,7 +5,9 @@ from contextlib import closing
 from itertools import count
 from math import inf
 from typing import Any, Final
+from unittest.mock import patch
 
+from rusd.node.snapshot import staging
 from rusd.pb.quota_pb2 import PrefixQuota
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest
 from rusd.raft.message import Message, MessageKind
@@ -195,6 +197,22 @@ class ClusterScripts(SimulatedCluster):
         self.wait_for(lambda: replica.is_installing_snapshot, "the installation starts")
         self.expect(not is_done(), "the read is still waiting")
         self.wait_for(is_done, "the read returns")
+
+    @script("commit-before-the-snapshot-is-in-place")
+    def crash_during_snapshot_install_with_uncommitted_entry(self) -> None:
+        """The snapshot's commit index must not come to cover the log that it was to replace."""
+        old, *others = self._roles()
+        self._isolate(old, inf)
+        self._send(old, self._new_put())
+        self.wait_for(lambda: not old.opened.consensus.replica.is_leader, "the leader steps down")
+        self._put(others[0])
+        self._lag_behind_log(old, self._roles()[0])
+        wal = old.opened.storage.wal
+        self.network.cut_links.clear()
+        with patch.object(staging, "set_current_database", lambda _: old.machine.block(inf)):
+            self.wait_for(lambda: wal.snapshot.index > wal.last_index, "the snapshot is recorded")
+        self.crash(old.name)
+        self.start(old.name)
 
     @script("propose-again-what-a-snapshot-may-hold")
     def failover_after_snapshot_with_own_proposal(self) -> None:

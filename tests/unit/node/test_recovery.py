@@ -157,14 +157,22 @@ def test_bootstrap_completes_after_crash_at_any_step(directory: MemberDirectory)
         assert persisted.entries == (put(2),)
 
 
-def test_commit_index_beyond_wal_is_clamped(
-    directory: MemberDirectory,
-) -> None:
+def test_member_joins_after_an_interrupted_bootstrap(directory: MemberDirectory) -> None:
+    def found() -> None:
+        with directory.recovered(INITIAL_MEMBER):
+            pass
+
+    assert run_until_crash(found, 0, [(Wal, "record_snapshot")])
+    with directory.recovered(JOINING_MEMBER) as (_, persisted):
+        assert persisted.hard_state.commit == 0
+
+
+def test_commit_index_beyond_wal_commits_no_entry(directory: MemberDirectory) -> None:
     with directory.recovered(INITIAL_MEMBER):
         pass
     directory.append([put(2)], HardState(3, 0, 900))
-    with directory.recovered() as (_, persisted):
-        assert persisted.hard_state == HardState(3, 0, 2)
+    with pytest.raises(CorruptDataDirError, match="900 are committed"), directory.recovered():
+        pass
 
 
 def test_missing_wal_entries_are_reported_as_corruption(directory: MemberDirectory) -> None:
