@@ -98,7 +98,7 @@ def _create_initial_wal(path: Path) -> None:
     """
     wal = Wal(path)
     try:
-        wal.append((), HardState(term=BOOTSTRAP_SNAPSHOT.term, commit=BOOTSTRAP_SNAPSHOT.index))
+        wal.append((), HardState(term=BOOTSTRAP_SNAPSHOT.term))
         wal.record_snapshot(BOOTSTRAP_SNAPSHOT.index, BOOTSTRAP_SNAPSHOT.term)
     finally:
         wal.close()

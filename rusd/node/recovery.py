@@ -137,6 +137,8 @@ def _reset_lagging_wal(wal: Wal, keyspace: Keyspace) -> bool:
     if logged is None or logged.last_index > wal.last_index:
         return False
     last = extent.position + (1 if extent.requests else 0)
+    if wal.first_index > last:
+        return False
     entry = next(wal.entries(last - 1), None) if wal.last_index >= last else None
     if entry is not None and entry.term == logged.term:
         return False
@@ -158,8 +160,8 @@ def _restore_applied_term(wal: Wal, applied_term: int) -> None:
 
 
 def _check_wal_covers(wal: Wal, applied: int) -> None:
-    """Raises CorruptDataDirError if the WAL ends before the backend's applied index or its own
-    commit index, or starts after the applied index with a gap.
+    """Raises CorruptDataDirError if the WAL ends before the backend's applied index, or starts
+    after it with a gap.
     """
     if wal.last_index and wal.first_index > applied + 1:
         raise CorruptDataDirError(
@@ -170,11 +172,6 @@ def _check_wal_covers(wal: Wal, applied: int) -> None:
         raise CorruptDataDirError(
             f"the keyspace has entries up to {applied}, the log ends at {wal.last_index}: "
             "the end of the log is missing"
-        )
-    if wal.hard_state.commit > wal.last_index:
-        raise CorruptDataDirError(
-            f"entries up to {wal.hard_state.commit} are committed, the log ends at "
-            f"{wal.last_index}: the end of the log is missing"
         )
 
 
@@ -194,6 +191,11 @@ def _load_raft_state(wal: Wal, applier: Applier) -> InitialState:
     """Builds the Raft core's initial state from the WAL and the backend."""
     term, position, requests = applier.keyspace.consistent_index
     state = wal.hard_state
+    if state.commit > wal.last_index:
+        raise CorruptDataDirError(
+            f"entries up to {state.commit} are committed, the log ends at {wal.last_index}: "
+            "the end of the log is missing"
+        )
     # An entry that is even partly applied was committed, although the stored commit index may be
     # older.
     following = next(wal.entries(position), None) if requests else None

@@ -488,6 +488,7 @@ class Wal:
 
     def _reopen_last_segment(self) -> None:
         """Opens the last segment for appending."""
+        sync_directory(self.directory)  # a killed process may have only renamed it
         self._fd = os.open(self._segments[-1].path, os.O_WRONLY)
         # Any data after the last valid frame is a torn frame. Replace it with zeros.
         os.ftruncate(self._fd, self._offset)

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from rusd.backup.restore import _create_initial_wal
 from rusd.mvcc.store.metadata import ConsistentIndex, DurableLogPosition
 from rusd.node import recovery
 from rusd.node.errors import BootstrapError, CorruptDataDirError
@@ -167,12 +168,22 @@ def test_member_joins_after_an_interrupted_bootstrap(directory: MemberDirectory)
         assert persisted.hard_state.commit == 0
 
 
+def test_member_joins_after_an_interrupted_restore(directory: MemberDirectory) -> None:
+    """A separate --wal-dir keeps the WAL of a restore that did not finish."""
+    _create_initial_wal(directory.path / "wal")
+    with directory.recovered(JOINING_MEMBER) as (_, persisted):
+        assert persisted.hard_state.commit == 0
+
+
 def test_commit_index_beyond_wal_commits_no_entry(directory: MemberDirectory) -> None:
     with directory.recovered(INITIAL_MEMBER):
         pass
     directory.append([put(2)], HardState(3, 0, 900))
     with pytest.raises(CorruptDataDirError, match="900 are committed"), directory.recovered():
         pass
+    gc.collect()  # the traceback refers to the tables, which hold the database's lock
+    with directory.recovered(force_new_cluster=True) as (_, persisted):
+        assert persisted.entries[0] == put(2)
 
 
 def test_missing_wal_entries_are_reported_as_corruption(directory: MemberDirectory) -> None:
@@ -271,6 +282,21 @@ def test_force_new_cluster_without_wal_keeps_backend_keys(
         apply(applier, (*persisted.entries, put(8, 7)))
         assert applier.membership.members == {2: member(2)}
         assert len(applier.keyspace.state) == 3
+
+
+def test_wal_that_starts_after_the_applied_entry_is_kept(directory: MemberDirectory) -> None:
+    """The forced cluster crashes before a flush clears the record that the old WAL lagged."""
+    with directory.recovered(INITIAL_MEMBER):
+        pass
+    directory.append([put(2)], HardState(5, 0, 2))
+    with directory.recovered() as (applier, _):
+        applier.keyspace.set_durable_log_position(DurableLogPosition(3, 2))
+        apply(applier, (put(2), put(3), put(4)))
+    with directory.recovered(force_new_cluster=True):
+        pass
+    directory.append([put(8, 6)], HardState(6, 2, 8))
+    with directory.recovered() as (_, persisted):
+        assert [entry.index for entry in persisted.entries] == [5, 6, 7, 8]
 
 
 def test_force_new_cluster_rejects_removed_member(directory: MemberDirectory) -> None:

@@ -482,3 +482,14 @@ def test_read_committed_rejects_deleted_and_corrupt_entries(tmp_path: Path) -> N
     with pytest.raises(CorruptWalError, match="checksum"):
         log.read_committed(2, 3)
     log.close()
+
+
+def test_reopening_syncs_the_name_of_the_last_segment(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The previous process may have been killed between the rename and the directory's fsync."""
+    Wal(tmp_path).close()
+    synced: list[Path] = []
+    monkeypatch.setattr(wal_module, "sync_directory", synced.append)
+    Wal(tmp_path).close()
+    assert synced == [tmp_path]
