@@ -194,7 +194,8 @@ def test_leases_and_concurrent_watches_work_through_grpc_proxy(
     connect: ClientFactory, grpc_proxy: str, background: ThreadPoolExecutor
 ) -> None:
     db = connect(grpc_proxy)
-    assert db.renew_lease(db.grant_lease(LONG_TTL).id) == LONG_TTL
+    # A starved proxy can drop its first response. The next one follows after a third of the TTL.
+    assert db.renew_lease(db.grant_lease(45).id) == 45
     keys = [b"%d" % number for number in range(40)]
     for key, watch in zip(keys, list(background.map(db.watch, keys)), strict=True):
         db.put(key, key)
