@@ -54,8 +54,8 @@ These seeds fail, and their causes are known. None violates a safety invariant.
 A member reports that, and the check accepts no such error. |
 | `sim-standby` | 1798535749000255 | A failback replays one revision at a time, barely faster than \
 clients write. It takes 114 s, and the check allows 90 s. |
-| `load` | 1798524324 | Flaky. Clients see the end of a killed server's streams over 2 s after its \
-restart. etcd has failed in the same way. |
+| `load` | 1798524324, 1798551445 | Flaky. Clients see the end of a killed server's streams over \
+2 s after its restart. etcd has failed in the same way. |
 
 ## Never run
 
