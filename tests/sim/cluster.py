@@ -567,7 +567,7 @@ class SimulatedCluster(ClusterTestbed):
                 if each.is_running and not self.is_healed:
                     self._kill(each, rng.random() * seconds)
 
-        member.machine.disk.on_next_fsync = kill
+        member.machine.disk.on_next_fsync["writing"] = kill
 
     def _kill_while_installing(self, _member: SimulatedMember, _seconds: float) -> None:
         """Kills each member at some fsync of its next snapshot installation."""
@@ -581,10 +581,10 @@ class SimulatedCluster(ClusterTestbed):
                 self.count("interrupted installations")
                 self._kill(member, rng.random())
             else:
-                member.machine.disk.on_next_fsync = partial(on_fsync, member)
+                member.machine.disk.on_next_fsync["installing"] = partial(on_fsync, member)
 
         for member in self.members.values():
-            member.machine.disk.on_next_fsync = partial(on_fsync, member)
+            member.machine.disk.on_next_fsync["installing"] = partial(on_fsync, member)
 
     def _kill_all(self, _member: SimulatedMember, seconds: float) -> None:
         for member in self.members.values():

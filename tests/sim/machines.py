@@ -390,8 +390,8 @@ class SimulatedDisk:
         self.is_full = False
         self.failure: OSError | None = None
         """The error with which the next fsync fails."""
-        self.on_next_fsync: Callable[[], None] | None = None
-        """A callback that runs once, during the next fsync on a thread."""
+        self.on_next_fsync: dict[str, Callable[[], None]] = {}
+        """Callbacks by fault. Each runs once, during the next fsync on a thread."""
         self._in_flight_writes: list[tuple[int, bytes, int]] = []
 
     @property
@@ -407,9 +407,9 @@ class SimulatedDisk:
         if isinstance(getcurrent(), Fiber):
             writing = (descriptor, data, offset)
             self._in_flight_writes.append(writing)
-            if self.on_next_fsync is not None:
-                machine.world.call_later(latency_s * rng.random(), self.on_next_fsync)
-                self.on_next_fsync = None
+            for callback in self.on_next_fsync.values():
+                machine.world.call_later(latency_s * rng.random(), callback)
+            self.on_next_fsync.clear()
             machine.block(latency_s)
             while machine.world.now < self.stalled_until:
                 machine.block(_STALL_POLL_INTERVAL_S)
