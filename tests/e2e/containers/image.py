@@ -220,7 +220,7 @@ def check_compose_cluster(engine: DockerEngine) -> None:
     listed = engine.run(*_ETCDCTL, "member", "list")
     (old,) = re.findall(r"^(\w+), started, rusd1,", listed, re.M)
     # This request may reach another member than the addition, with more recent connections.
-    _retry_until("removed", lambda: engine.run(*_ETCDCTL, "member", "remove", old))
+    _retry_until("removed from cluster", lambda: engine.run(*_ETCDCTL, "member", "remove", old))
     engine.docker("compose", "stop", "rusd1")
     _write(engine, "replaced")
     engine.docker("rm", "--force", "rusd4")
