@@ -253,7 +253,9 @@ PRODUCTION: tuple[BenchmarkRow, ...] = (
         "objects-compact", f"{_OBJECTS}: compaction of 50,000 revisions", "s", RatioGoal(1.0)
     ),
     _cost_row("objects-defrag", f"{_OBJECTS}: defragmentation", "s"),
-    _throughput_row("10m-get", f"{_TEN_MILLION}: random gets", RatioGoal(1.0, strict=True)),
+    _throughput_row(
+        "10m-get", f"{_TEN_MILLION}: first gets after a restart", RatioGoal(1.0, strict=True)
+    ),
     _throughput_row("10m-pages", f"{_TEN_MILLION}: list pages of 500", RatioGoal(2.0)),
     _cost_row("10m-memory", f"{_TEN_MILLION}: anonymous memory", "MB"),
     _cost_row("10m-disk", f"{_TEN_MILLION}: data directory", "GB"),
@@ -391,19 +393,43 @@ _FLEET_NOTE: Final = (
     "system calls. OpenSSL and the kernel take 40 % of rusd's time for a keep-alive, which also "
     "opens a stream, and 50 % for a watch event. The rest is spread over many functions."
 )
+_APISERVER_NOTE: Final = (
+    "Almost every request is its own log entry, so peer messages, fsyncs and context switches "
+    "dominate. Larger batches would cost latency (decision 0091)."
+)
+_PROCESSOR_NOTE: Final = (
+    "One event loop serves these requests, while etcd uses both cores. Commit a95f1543 met these "
+    "goals on an AMD EPYC. On a 2 GHz Xeon, it differs from this version only by noise."
+)
 _INTERPRETER_NOTE: Final = "The interpreter and its modules are in memory from the start."
 MISSED_GOAL_NOTES: Final[dict[str, str]] = {
-    "apiserver-config-maps": (
-        "Almost every request is its own log entry, so peer messages, fsyncs and context switches "
-        "dominate. Larger batches would cost latency (decision 0091)."
+    "rtt2-put": (
+        "On both servers, a put waits for one round trip and one fsync. The difference is within "
+        "the noise."
+    ),
+    "apiserver-config-maps": _APISERVER_NOTE,
+    "apiserver-pods": _APISERVER_NOTE,
+    "slow-disk-put": (
+        "Each uncached get is a task and a thread's job of its own, which keeps the event loop "
+        "busy. The prefetch queue that the pipeline replaced batched them, and a put took a "
+        "quarter of the time (decision 0022)."
     ),
     "objects-get": (
         "One event loop serves all gets, and each cache miss copies and verifies a RocksDB block. "
         "etcd reads mapped memory on both cores (decision 0022)."
     ),
     "10m-get": (
-        "If the kernel has evicted the files, the gets read the disk. Decision 0022 has figures "
-        "for both cases."
+        "etcd reads its whole file before it serves. rusd serves while a thread still reads its "
+        "files into the page cache, and until then gets wait for the disk. In another run on the "
+        "same machine, that took under 10 s, and gets then reached 15,000 to 29,000/s "
+        "(decision 0022)."
+    ),
+    "keys-only": _PROCESSOR_NOTE,
+    "past-pages": _PROCESSOR_NOTE,
+    "keep-alive": _PROCESSOR_NOTE,
+    "standby-1-lag": (
+        "rusd takes over three times as many puts per second, so the same delay is more revisions. "
+        "Measured in time, the lag is similar."
     ),
     "ctl-put": "Each command starts Python and imports grpcio. etcdctl works with rusd too.",
     "start-empty": "Python imports every module before the member serves (decision 0066).",
@@ -415,7 +441,9 @@ MISSED_GOAL_NOTES: Final[dict[str, str]] = {
     "fleet-keepalive": _FLEET_NOTE,
     "fleet-watch": _FLEET_NOTE,
     "10m-snapshot": _SNAPSHOT_NOTE,
-    "10m-snapshot-put": _SNAPSHOT_NOTE,
+    "10m-snapshot-put": (
+        f"{_SNAPSHOT_NOTE} A put can wait for such a read, because scans run on the event loop."
+    ),
     "put-serial": _SINGLE_PUT_NOTE,
     "three-serial": (f"{_SINGLE_PUT_NOTE} {_SHARED_CORES_NOTE}"),
     "three-64": _SHARED_CORES_NOTE,

@@ -19,6 +19,7 @@ _SELECTED_ROWS: Final = {
         "range-64",
     ),
 }
+DEFICITS_HEADING: Final = "Where etcd is furthest ahead"
 _MAX_DEFICITS: Final = 5
 
 
@@ -61,7 +62,7 @@ def highlights(runs: Mapping[str, SectionRun]) -> dict[str, list[RowComparison]]
         heading: [measured[name] for name in names if name in measured]
         for heading, names in _SELECTED_ROWS.items()
     }
-    groups["Where etcd is furthest ahead"] = etcd_ahead(runs)[:_MAX_DEFICITS]
+    groups[DEFICITS_HEADING] = etcd_ahead(runs)[:_MAX_DEFICITS]
     return {heading: rows for heading, rows in groups.items() if rows}
 
 

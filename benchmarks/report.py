@@ -26,6 +26,7 @@ from benchmarks.goals import (
     BenchmarkRow,
 )
 from benchmarks.highlights import (
+    DEFICITS_HEADING,
     RowComparison,
     comparisons,
     etcd_ahead,
@@ -99,8 +100,8 @@ _PRODUCTION_METHODOLOGY = """\
   all three members.
 * The other rows have one member, loaded in key order. The 500,000 objects then get 250,000 random
   overwrites and a compaction, and up to 30 s for the background work that follows.
-  The 10 million keys are read after the restart. Both sets exceed
-  rusd's caches, but the kernel's page cache is not dropped.
+  The 10 million keys are read as soon as the restarted member serves. Both sets exceed rusd's
+  caches. The benchmark does not drop the kernel's page cache, but a virtual machine may.
 * Random gets are uniform over all keys, with 256 in flight. Four clients request list pages, each
   from a random key to the end of the data set. A response counts the keys in that range, which
   takes etcd longer the more there are.
@@ -341,7 +342,8 @@ def _summary_table(runs: Mapping[str, SectionRun]) -> str:
     """Returns the highlights that open the benchmarks page, and that the README shows."""
     lines = [*_COMPARISON_HEADINGS]
     for heading, rows in highlights(runs).items():
-        shown = [each for each in rows if each.row.name in _README_ROWS] or rows[:2]
+        selected = [each for each in rows if each.row.name in _README_ROWS]
+        shown = rows[:2] if heading == DEFICITS_HEADING else selected
         lines += [f"| **{heading}** | | | |", *map(_comparison, shown)]
     total = f"etcd is ahead in {len(etcd_ahead(runs))} of the {len(comparisons(runs))} comparisons."
     return "\n".join([*lines, "", *highlight_origins(runs), total, ""])

@@ -114,6 +114,21 @@ def test_pages_lead_with_production_and_show_where_etcd_is_ahead(checkout: Path)
     assert "| 10,000,000 | 20 GB | 7.00 MB | 7.00 GB | 7.00 s | 7.00 s | 7.00 s | - |" in sizing
 
 
+def test_summary_shows_the_two_worst_rows_even_if_one_is_a_highlight() -> None:
+    results = BenchmarkResults({row.name: {"etcd": [7.0], "rusd": [7.0]} for row in ROWS})
+    results.rounds["1m-restore"]["rusd"] = [70.0]
+    results.rounds["10m-get"]["rusd"] = [3.5]
+    run = SectionRun("2030-01-02", [("processor", "2 cores")], results)
+    worst = page({"production": run}).partition("furthest ahead")[2].partition("\n\n")[0]
+    assert re.findall(r"(\S+) \|$", worst, re.MULTILINE)[1:] == ["0.10", "0.50"]
+
+
+def test_published_page_gives_a_cause_wherever_etcd_is_ahead() -> None:
+    """If this fails, add the row to `MISSED_GOAL_NOTES`."""
+    _, table = (ROOT / "docs/benchmarks.md").read_text().split("\n## Where etcd is ahead\n")
+    assert "No analysis" not in table
+
+
 @pytest.mark.usefixtures("etcd37_command")
 def test_update_replaces_only_its_rows_and_says_so(
     checkout: Path, monkeypatch: pytest.MonkeyPatch
