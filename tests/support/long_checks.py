@@ -59,6 +59,25 @@ clients write. It takes 114 s, and the check allows 90 s. |
 | `suites` | `TestCtlV3AuthFromKeyPerm` | Flaky on a busy machine, where it can exceed its 15 s. \
 There etcd took 13.7 s. On an idle machine, rusd takes 7.9 s and etcd 7.7 s. |
 
+## Failed runs before release 0.2.0
+
+These whole runs failed on 2026-12-29, while the release was checked. The first table has each
+job's latest run.
+
+| job | failed at |
+| --- | --- |
+| `sim` | c8161e97, b5b6c9fe, 090622aa, 38c5b3ff, 0c4cb1e3, b9a9fab0 |
+| `sim-statefulset` | 090622aa |
+| `sim-standby` | 0c4cb1e3 |
+| `all-features` | 16a9c226, 6d7ac94c |
+| `tests` | c8161e97, b5b6c9fe |
+| `mutations` | c8161e97 |
+| `load` | 6d7ac94c, c92df90b, 477e723c |
+| `suites` | c8161e97 |
+| `debian` | cb22979e, 0e22a077 |
+| `image` | c70b5a48 |
+| `kubeadm` | e49ab468 |
+
 ## Never run
 
 * **Production use**, a Jepsen analysis, or an independent security audit.
