@@ -75,7 +75,7 @@ job's latest run.
 | `load` | 6d7ac94c, c92df90b, 477e723c |
 | `suites` | c8161e97 |
 | `debian` | cb22979e, 0e22a077 |
-| `image` | c70b5a48 |
+| `image` | c70b5a48, b057e511 (Compose rejected the machine's buildx) |
 | `kubeadm` | e49ab468 |
 
 ## Never run
