@@ -2,6 +2,7 @@
 
 import json
 from itertools import count
+from types import SimpleNamespace
 
 import pytest
 
@@ -46,6 +47,9 @@ async def test_history_samples_report_rates_and_means_per_interval(
         return next(reads)
 
     kept = MetricsHistory()
+    # uvloop's clock counts whole milliseconds, so at this interval it could show no elapsed time.
+    clock = count(step=4.0)
+    monkeypatch.setattr(kept, "_loop", SimpleNamespace(time=lambda: next(clock)))
     kept.start(
         [counter("a", "", read), gauge("b", "", lambda: 7), histogram("c", "", lambda: times)]
     )
@@ -64,7 +68,7 @@ async def test_history_samples_report_rates_and_means_per_interval(
     kept.stop()
     found = series()
     assert set(found) == {"reads", "keys", "sync_mean", "sync_99"}
-    assert all(value > 0 for value in found["reads"])
+    assert set(found["reads"]) == {0.25}
     assert set(found["keys"]) == {7}
     assert set(found["sync_mean"]) == {1.5}
 
