@@ -239,7 +239,8 @@ class RaftCore:
         if message.to != self.id or sender in (self.id, NO_MEMBER):
             return
         if self.divergence is not None:
-            if kind == MessageKind.APPEND:
+            # A report can be lost, and the leader repeats only its heartbeats to a silent member.
+            if kind in (MessageKind.APPEND, MessageKind.HEARTBEAT):
                 self._report_divergence(message)
             return
         if kind in _FORWARDED_KINDS:

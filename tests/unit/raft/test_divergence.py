@@ -121,6 +121,54 @@ def test_member_with_outdated_disk_stops_participating(is_idle: bool) -> None:
     assert net[2].inject(MessageKind.VOTE, 3, term=99, index=99, log_term=99) == []
 
 
+def with_unreported_loss() -> RaftTestNetwork:
+    """Returns a cluster whose member 2 has stopped, and whose reports to leader 1 were dropped."""
+    net = RaftTestNetwork()
+    net.elect(1)
+    old = net[2].disk
+    net[1].propose(*NEW)
+    net.tick()
+    restart_with_disk(net, 2, old)
+    net[1].node.report_unreachable(2)
+    net.should_drop = lambda message: message.sender == 2
+    net[1].propose(b"on")
+    net.tick(2)
+    assert net[2].node.divergence is not None
+    assert net[1].node.divergences_by_member == {}
+    return net
+
+
+def test_leader_learns_of_divergence_after_reports_were_dropped() -> None:
+    """A restarted member can receive the leader's heartbeat before it can send anything."""
+    net = with_unreported_loss()
+    net.heal()
+    net.tick()
+    assert net[1].node.divergences_by_member == {2: net[2].node.divergence}
+
+
+def test_new_leader_learns_of_divergence_after_its_probe_was_dropped() -> None:
+    net = with_unreported_loss()
+    net.isolate(2)
+    net[1].node.transfer_leader(3)
+    net.tick()
+    assert net[3].is_leader
+    net.heal()
+    net.tick()
+    assert list(net[3].node.divergences_by_member) == [2]
+
+
+def test_divergence_reports_neither_confirm_reads_nor_keep_the_leader() -> None:
+    net = with_unreported_loss()
+    net.heal()
+    net.isolate(3)
+    assert net[1].node.read_index(b"read")
+    net.tick()
+    assert 2 in net[1].node.divergences_by_member
+    net.tick(2 * ELECTION_TICKS)
+    assert net[1].reads == []
+    assert net[1].is_follower
+
+
 def test_member_without_fsync_refetches_lost_entries() -> None:
     """With --unsafe-no-fsync, a power failure has the same effect as an outdated disk."""
     net = RaftTestNetwork(may_lose_entries=True)
