@@ -82,6 +82,10 @@ TIMEOUT_WAIT_APPLIED_INDEX: Final = Status(
     Code.UNAVAILABLE, "etcdserver: request timed out, waiting for the applied index took too long"
 )
 CORRUPT: Final = Status(Code.DATA_LOSS, "etcdserver: corrupt cluster")
+READ_FAILED: Final = Status(
+    Code.UNAVAILABLE, "rusd: this member failed to read its disk; try again, or use another member"
+)
+"""The error for an I/O error, after which clients retry. etcd would exit with SIGBUS."""
 AUTH_NOT_READY: Final = Status(
     Code.UNAVAILABLE, "rusd: not serving: authentication is not enabled yet, which needs a quorum"
 )
@@ -285,3 +289,8 @@ def status_of(error: Exception) -> Status:
     if status in (UNKNOWN_TIME, RESPONSE_DROPPED, PREFIX_QUOTA_EXCEEDED, INVALID_PREFIX_QUOTA):
         return status._replace(message=status.message.format(error))
     return status
+
+
+def backend_status(error: mvcc.BackendError) -> Status:
+    """Returns the gRPC status for a failed read of the backend."""
+    return CORRUPT if isinstance(error, mvcc.CorruptBackendError) else READ_FAILED

@@ -28,8 +28,8 @@ from rusd.mvcc.execution.prefetch import load_values
 from rusd.mvcc.execution.read_set import uncached_keys
 from rusd.mvcc.execution.txn import TxnPlan
 from rusd.mvcc.execution.write_estimate import EstimatedWrite, estimate_write
-from rusd.mvcc.store.backend import CorruptBackendError
 from rusd.mvcc.store.disk_reader import MAX_FETCHED_BYTES, MAX_FETCHED_ROWS
+from rusd.mvcc.store.errors import BackendError
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.node.proposer import Proposer
 from rusd.node.read_barrier import ReadBarrier, ReadScope
@@ -332,9 +332,9 @@ class Pipeline:
             return error.status
         if isinstance(error, TokenAheadError):
             return errors.INVALID_AUTH_TOKEN
-        if isinstance(error, CorruptBackendError):
-            self.keyspace.report_corruption(error)
-            return errors.CORRUPT
+        if isinstance(error, BackendError):
+            self.keyspace.report_read_error(error)
+            return errors.backend_status(error)
         context = {"message": "a read failed", "exception": error}
         asyncio.get_running_loop().call_exception_handler(context)
         return errors.INTERNAL

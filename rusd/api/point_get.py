@@ -8,7 +8,7 @@ from typing import Final
 
 from rusd.api import errors
 from rusd.api.pipeline import Pipeline, Read
-from rusd.mvcc.store.backend import CorruptBackendError
+from rusd.mvcc.store.errors import BackendError
 from rusd.node.read_barrier import ReadScope
 from rusd.pb.rpc_pb2 import RangeRequest
 from rusd.runtime.steps import ITERATION_BUDGET_S
@@ -93,9 +93,9 @@ class PointGets:
                     continue
                 try:
                     encoded_kv = keyspace.get(key)
-                except CorruptBackendError as error:
-                    keyspace.report_corruption(error)
-                    client.fail(tag, errors.CORRUPT)
+                except BackendError as error:
+                    keyspace.report_read_error(error)
+                    client.fail(tag, errors.backend_status(error))
                     continue
             if encoded_kv is not None and len(encoded_kv) > _MAX_SMALL_BYTES:
                 large_bytes += len(encoded_kv)

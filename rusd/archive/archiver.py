@@ -27,7 +27,6 @@ from rusd.archive.settings import (
 from rusd.archive.status import ArchiveStatus
 from rusd.config import Config, ConfigError
 from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
-from rusd.mvcc.store.backend import CorruptBackendError
 from rusd.node.leader_forward import call_leader
 from rusd.node.leadership.policy import LeadershipPolicy
 from rusd.node.leadership.ranking import TransferReason
@@ -67,7 +66,6 @@ a container 10 s after SIGTERM.
 """
 _WRITE_ERRORS: Final = (
     ArchiveError,
-    CorruptBackendError,
     OSError,
     StoreError,
     *UNCONFIRMED_READ_ERRORS,

@@ -12,7 +12,7 @@ from rocksdict import Rdict
 
 from rusd.auth import errors
 from rusd.auth.permissions import UNBOUNDED_END, IntervalSet, is_valid_range
-from rusd.mvcc.store.backend import scan_prefix
+from rusd.mvcc.store.backend import get, scan_prefix
 from rusd.pb.auth_pb2 import Permission, Role, User, UserAddOptions
 from rusd.wire.service import AuthIdentity as AuthIdentity
 
@@ -104,8 +104,8 @@ class AuthStore:
         """Replaces the store's content with that of a state table, as after installing a
         snapshot.
         """
-        self.enabled = state.get(AUTH_ENABLED_ROW) is not None
-        revision: bytes | None = state.get(AUTH_REVISION_ROW)
+        self.enabled = get(state, AUTH_ENABLED_ROW) is not None
+        revision = get(state, AUTH_REVISION_ROW)
         self.revision = (
             _FIRST_REVISION if revision is None else _REVISION_STRUCT.unpack(revision)[0]
         )

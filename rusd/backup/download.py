@@ -3,7 +3,7 @@
 import os
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from hashlib import sha256
 from pathlib import Path
 from typing import IO, BinaryIO, Final
@@ -11,6 +11,8 @@ from typing import IO, BinaryIO, Final
 from rusd.backup.reader import DigestError, ProgressCallback
 from rusd.pb.rpc_pb2 import SnapshotResponse
 from rusd.runtime import syscalls
+from rusd.runtime.files import exists, is_regular_file
+from rusd.storage.datadir import sync_directory
 
 _DIGEST_BYTES: Final = 32
 _STDOUT_PATHS: Final = Path("-"), Path("/dev/stdout")
@@ -20,7 +22,7 @@ def is_stream(path: Path) -> bool:
     """Returns whether `path` is stdout, a pipe or a device. A snapshot is written to those
     directly, not through a temporary file.
     """
-    return path in _STDOUT_PATHS or (path.exists() and not path.is_file())
+    return path in _STDOUT_PATHS or (exists(path) and not is_regular_file(path))
 
 
 def download(
@@ -71,6 +73,8 @@ def atomic_output_file(path: Path) -> Iterator[BinaryIO]:
             file.flush()
             syscalls.sync(file.fileno())
         temporary.rename(path)
+        with suppress(PermissionError):  # a directory may be writable without being readable
+            sync_directory(path.parent)
     except BaseException:
         temporary.unlink(missing_ok=True)
         raise

@@ -18,6 +18,7 @@ from rusd.backup.reader import BackupReader
 from rusd.backup.restore import RevisionBump, populate_member_dir
 from rusd.backup.schema import SchemaError
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
+from rusd.runtime.files import exists, list_directory
 from rusd.runtime.log import Logger
 from rusd.storage.datadir import lock_directory, make_directory, sync_directory, wal_directory
 from rusd.storage.format_version import EtcdDataError, has_rusd_data, set_format
@@ -55,8 +56,8 @@ def _refuse_earlier_data(data: Path, wal: str) -> None:
     renamed_snap = member / _RENAMED_SNAP_DIR
     # An operator may have emptied `snap.etcd` too. But a conversion writes no log entry.
     frames = read_intact_frames(last_wal_directory(data, wal))
-    is_interrupted = renamed_snap.exists() and not any(entries for entries, _ in frames)
-    if any(renamed_snap.glob("*")) or (has_rusd_data(data) and not is_interrupted):
+    is_interrupted = exists(renamed_snap) and not any(entries for entries, _ in frames)
+    if any(list_directory(renamed_snap)) or (has_rusd_data(data) and not is_interrupted):
         raise OSError(
             f"{member} has both etcd's snap/db and earlier data of rusd; neither was modified. To "
             f"restore a snapshot, move all of {member} away, and run `rusd snapshot restore`. To "
@@ -76,7 +77,7 @@ def _convert_locked(data: Path, wal: Path, log: Logger) -> None:
     with db.open("rb") as file:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)  # as etcd does
-        except OSError:
+        except BlockingIOError:
             raise NonEmptyWalError("it is running") from None
         identity, last_index = read_initial_wal(wal)
         with BackupReader(db) as backup:
@@ -85,7 +86,11 @@ def _convert_locked(data: Path, wal: Path, log: Logger) -> None:
                 raise NonEmptyWalError("member/snap/db has writes that its WAL lacks")
             log.info("converting an etcd data directory", path=str(data), size=backup.size)
             make_directory(renamed_snap)
-            for path in (*wal.glob("*.log"), *wal.glob(WAL_ID_FILE), *wal.glob(IDENTITY_FILE)):
+            for path in (
+                *list_directory(wal, "*.log"),
+                *list_directory(wal, WAL_ID_FILE),
+                *list_directory(wal, IDENTITY_FILE),
+            ):
                 path.unlink()  # left by a conversion that crashed or was undone
             clear_divergence(data)
             metadata = populate_member_dir(
@@ -98,6 +103,6 @@ def _convert_locked(data: Path, wal: Path, log: Logger) -> None:
     log.info(
         "converted an etcd data directory; `undo` rolls back to etcd, discarding later writes",
         revision=metadata.revision,
-        kept=[str(renamed_snap), *map(str, wal.glob("*.wal"))],
+        kept=[str(renamed_snap), *map(str, list_directory(wal, "*.wal"))],
         undo=" && ".join(map(shlex.join, undo)),
     )

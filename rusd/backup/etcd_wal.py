@@ -25,6 +25,7 @@ from google.protobuf.message import DecodeError
 from rusd.node.identity import MemberIdentity
 from rusd.pb.etcd_log_pb2 import ConfChange, Entry, Metadata, Record, Snapshot
 from rusd.pb.rpc_pb2 import Member
+from rusd.runtime.files import list_directory
 
 _METADATA = 1
 _ENTRY = 2
@@ -55,7 +56,7 @@ def read_initial_wal(wal_dir: Path) -> InitialWalState:
     be unchanged since `etcdutl snapshot restore`. Raises NonEmptyWalError and OSError.
     """
     # At startup, etcd immediately preallocates its next WAL file as a `.tmp` file.
-    if [path.name for path in wal_dir.glob("*") if path.suffix in (".wal", ".tmp")] != [
+    if [path.name for path in list_directory(wal_dir) if path.suffix in (".wal", ".tmp")] != [
         _FIRST_WAL_FILE
     ]:
         raise NonEmptyWalError("its WAL has other files than `etcdutl snapshot restore` creates")

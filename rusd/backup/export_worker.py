@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Final
 
 from rusd.backup.writer import ExportError, export
-from rusd.mvcc.store.backend import CorruptBackendError
 from rusd.mvcc.store.encoding import U64
 
 SIZE_PREFIX: Final = U64
@@ -30,7 +29,7 @@ def main(arguments: list[str]) -> int:
                 target.flush()
 
             export(Path(*arguments), target, write_size)
-    except (OSError, ExportError, CorruptBackendError) as error:
+    except (OSError, ExportError) as error:
         print(error, file=sys.stderr)
         return 1
     return 0

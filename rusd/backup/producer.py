@@ -14,6 +14,7 @@ from pathlib import Path
 from threading import Lock
 from typing import Final, TypeVar
 
+from rusd.runtime.files import list_directory
 from rusd.runtime.worker_process import WorkerProcess
 from rusd.storage.datadir import temporary_checkpoint_dir
 from rusd.storage.engine import Engine
@@ -65,7 +66,7 @@ class OpenBackup:
                 checkpoint = directory / "tables"
                 self._engine.checkpoint(checkpoint)
                 if (
-                    sum(path.stat().st_size for path in checkpoint.glob("*.sst"))
+                    sum(path.stat().st_size for path in list_directory(checkpoint, "*.sst"))
                     > _MAX_IN_PROCESS_BYTES
                 ):
                     self._start_worker(checkpoint)
@@ -96,12 +97,12 @@ class OpenBackup:
             self._cleanup.close()
 
     def _convert_in_process(self, checkpoint: Path) -> None:
-        from rusd.backup.writer import export  # imported on demand, to keep startup fast
+        from rusd.backup.writer import ExportError, export  # on demand, to keep startup fast
 
         file = BytesIO()
         try:
             export(checkpoint, file, int)
-        except Exception as error:  # rocksdict has no error class for corruption
+        except (OSError, ExportError) as error:
             raise BackupError(f"the database could not be converted: {error}") from error
         self.size = file.tell()
         file.seek(0)

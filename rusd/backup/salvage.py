@@ -24,13 +24,8 @@ from rusd.backup.download import atomic_output_file
 from rusd.backup.reader import ProgressCallback
 from rusd.backup.wal_replay import replay_wal
 from rusd.backup.writer import export
-from rusd.mvcc.store.backend import (
-    KEY_TABLES,
-    Backend,
-    CorruptBackendError,
-    get,
-    scan_prefix,
-)
+from rusd.mvcc.store.backend import KEY_TABLES, Backend, get, scan_prefix
+from rusd.mvcc.store.errors import BackendError
 from rusd.mvcc.store.metadata import (
     CONSISTENT_INDEX_ROW,
     read_store_metadata,
@@ -38,6 +33,7 @@ from rusd.mvcc.store.metadata import (
 from rusd.mvcc.store.prefix_quotas import QUOTA_ROW_PREFIX
 from rusd.mvcc.store.repair import KeyspaceRepair, quote_key
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL, release_for_level
+from rusd.runtime.files import is_directory, list_directory
 from rusd.statemachine.feature_level import FeatureLevel
 from rusd.statemachine.lessor import ROW_PREFIX, Lessor
 from rusd.statemachine.membership import CLUSTER_ROW, Membership
@@ -94,7 +90,7 @@ def salvage(
             cannot be written.
     """
     database = current_database(data / "member")
-    if not database.is_dir():
+    if not is_directory(database):
         raise OSError(f"{data} is not a data directory of rusd: {database} does not exist")
     # The contents of FORMAT may be corrupt too. A newer format is detected by its feature level.
     if not has_rusd_data(data):
@@ -148,7 +144,7 @@ def _sst_files(database: Path, report: SalvageReport) -> list[LiveFile]:
     """Returns the SST files that the MANIFEST lists, or all SST files if it is unreadable."""
     try:
         return live_files(database)
-    except CorruptBackendError as error:
+    except BackendError as error:
         report.corruption.append(str(error))
     report.losses.append(
         "the list of table files (MANIFEST). All files in the directory were used. If the member "
@@ -156,10 +152,10 @@ def _sst_files(database: Path, report: SalvageReport) -> list[LiveFile]:
         "deleted ones may be back"
     )
     files = []
-    for path in sorted(database.glob("*.sst")):
+    for path in list_directory(database, "*.sst"):
         try:
             files.append(describe_file(path))
-        except CorruptBackendError as error:
+        except BackendError as error:
             report.corruption.append(str(error))
             report.losses.append(f"{path.name}, with unknown contents. CHECK AUTHENTICATION")
     return [file for file in files if file is not None]

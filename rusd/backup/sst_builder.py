@@ -17,6 +17,7 @@ from rusd.backup.schema import SchemaError
 from rusd.mvcc.store.bulk_load import BulkLoader, SortedRows
 from rusd.mvcc.store.encoding import NO_REVISION, U64, encode_field, varint
 from rusd.runtime import syscalls
+from rusd.runtime.files import list_directory
 from rusd.statemachine.lessor import Lessor
 from rusd.storage.engine import SstWriter
 
@@ -81,7 +82,7 @@ class SstBuilder:
 
     def files(self, table: str) -> list[Path]:
         """Returns a column family's files in ingestion order: later files override earlier ones."""
-        return sorted(self._directory.glob(f"*.{table}"))
+        return list_directory(self._directory, f"*.{table}")
 
     def _link_previous_events(self, records: RecordBatch) -> RecordChunk:
         newest = self._newest_revisions

@@ -6,12 +6,14 @@ from collections.abc import Iterator, Mapping
 from itertools import chain, count, takewhile
 from pathlib import Path
 
-from rusd.mvcc.store.backend import Backend, CorruptBackendError, scan_prefix
+from rusd.mvcc.store.backend import Backend, scan_prefix
+from rusd.mvcc.store.errors import CorruptBackendError
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.mvcc.store.metadata import read_consistent_index
 from rusd.mvcc.store.repair import quote_key
 from rusd.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, TxnRequest
 from rusd.raft.message import Entry, EntryKind
+from rusd.runtime.files import list_directory
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.entry import RequestKind, decode
 from rusd.statemachine.lessor import ROW_PREFIX, Lessor
@@ -41,7 +43,7 @@ def replay_wal(
         blocker: The reason why no entry may be applied, or "".
         include_uncommitted: Also apply entries that are not known to be committed.
     """
-    if not any(directory.glob("*.log")):
+    if not any(list_directory(directory, "*.log")):
         return [f"the latest writes, if any: there is no WAL in {directory} (see --wal-dir)"]
     term, applied, requests = read_consistent_index(tables.state)
     log = read_past_corruption(directory, applied)

@@ -11,7 +11,7 @@ import rusd
 from rusd.auth.store import AUTH_ENABLED_ROW, AUTH_REVISION_ROW, ROLE_PREFIX, USER_PREFIX
 from rusd.backup import schema
 from rusd.backup.bbolt import BucketItems, Buckets, measure, write
-from rusd.mvcc.store.backend import Backend, scan_prefix
+from rusd.mvcc.store.backend import Backend, get, scan_prefix
 from rusd.mvcc.store.encoding import U64
 from rusd.mvcc.store.events import read_key_bucket
 from rusd.mvcc.store.metadata import StoreMetadata, read_store_metadata
@@ -97,14 +97,14 @@ def leases_from_rows(lease_rows: Iterable[tuple[bytes, bytes]]) -> Iterator[Leas
 
 
 def _alarm_bucket(state: Rdict) -> BucketItems:
-    stored = AlarmResponse.FromString(AlarmStore(state.get(AlarmStore.ROW)).row())
+    stored = AlarmResponse.FromString(AlarmStore(get(state, AlarmStore.ROW)).row())
     return sorted((alarm.SerializeToString(), b"") for alarm in stored.alarms)
 
 
 def _auth_bucket(state: Rdict) -> BucketItems:
     stored = {
-        schema.AUTH_ENABLED: state.get(AUTH_ENABLED_ROW),
-        schema.AUTH_REVISION: state.get(AUTH_REVISION_ROW) or U64.pack(1),
+        schema.AUTH_ENABLED: get(state, AUTH_ENABLED_ROW),
+        schema.AUTH_REVISION: get(state, AUTH_REVISION_ROW) or U64.pack(1),
     }
     return sorted((name, row) for name, row in stored.items() if row is not None)
 

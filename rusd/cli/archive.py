@@ -26,6 +26,7 @@ from rusd.cli.ctl.snapshot import NEW_MEMBER_FLAGS, new_member_identity, progres
 from rusd.cli.ctl.time_spec import parse_time_spec
 from rusd.cli.table import format_size
 from rusd.maintenance.archive_status import describe_recovery_point
+from rusd.runtime.files import exists
 
 if TYPE_CHECKING:
     from rusd.archive.catalog import Catalog
@@ -225,7 +226,7 @@ def restore(
 
     data, identity = new_member_identity(**member_flags)
     try:
-        if output is not None and output.exists():
+        if output is not None and exists(output):
             raise RestoreError(f"{output} already exists")
         with _open_catalog(url, key_file, _RESTORE_RETRY_S) as catalog:
             from rusd.archive.restore import prepare_recovery

@@ -21,6 +21,7 @@ from rusd import cli
 from rusd.config import ConfigError, load
 from rusd.config.errors import exit_with_config_error
 from rusd.config.loader import HELP_FLAGS, parse_command_line
+from rusd.runtime.files import exists, list_directory
 
 _ALIASES: Final[Mapping[str, tuple[str, ...]]] = {"rusd": (), "etcd": (), "etcdctl": ("ctl",)}
 """The arguments of `rusd` that each name of this program stands for."""
@@ -60,9 +61,9 @@ class Volumes(NamedTuple):
 
         Raises ConfigError if several have data, and OSError.
         """
-        official = sorted(self.root.glob("*.etcd"))  # etcd's default, in its image's directory
-        known = (self.bitnami, *official, self.rusd, *sorted(self.rusd.glob("*.etcd")))
-        used = [each for each in known if (each / "member").exists()]
+        official = list_directory(self.root, "*.etcd")  # etcd's default, in its image's directory
+        known = (self.bitnami, *official, self.rusd, *list_directory(self.rusd, "*.etcd"))
+        used = [each for each in known if exists(each / "member")]
         if len(used) > 1:
             raise ConfigError(
                 f"found data in {' and '.join(map(str, used))}: choose one with ETCD_DATA_DIR"
@@ -133,7 +134,7 @@ def check_volumes(data_dir: Path, volumes: Volumes) -> None:
 def owner_of(data_dir: Path) -> tuple[int, int]:
     """Returns the user and group IDs of the data, or of the directory in which it is created."""
     paths = (data_dir / "member", data_dir, *data_dir.parents)
-    status = next(each for each in paths if each.exists()).stat()
+    status = next(each for each in paths if exists(each)).stat()
     return status.st_uid, status.st_gid
 
 
@@ -148,7 +149,7 @@ def become_owner(data_dir: Path) -> None:
         os.setgid(group)
         os.setuid(user)
         os.environ["HOME"] = str(Volumes(frozenset()).rusd)
-    if data_dir.exists():
+    if exists(data_dir):
         status = data_dir.stat()
         if (status.st_uid, stat.S_IMODE(status.st_mode)) == (os.getuid(), _SHARED_MODE):
             data_dir.chmod(0o700)

@@ -5,8 +5,8 @@ background.
 import asyncio
 from collections.abc import Callable, Iterator
 
-from rusd.mvcc.store.backend import CorruptBackendError
 from rusd.mvcc.store.compaction import EVENTS_PER_STEP, compact_physically
+from rusd.mvcc.store.errors import CorruptBackendError
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.node.environment import REAL_ENVIRONMENT, Environment
 from rusd.runtime.histogram import Histogram, exponential_buckets
@@ -17,7 +17,7 @@ class Compactor:
     """Runs physical compaction: after each Compact request, deletes the compacted revisions from
     the backend in batches, with a pause between them.
 
-    If it reads corrupt data, it reports that to `Keyspace.report_corruption` and is suspended until
+    If it reads corrupt data, it reports that to `Keyspace.report_read_error` and is suspended until
     `restart`. The member keeps running, because its exit could cost the cluster its quorum.
     """
 
@@ -115,7 +115,7 @@ class Compactor:
             self._corruption_error = str(error)
             self._remaining_batches = None
             self._log.warn("suspended compaction: the data is corrupt", error=str(error))
-            self._keyspace.report_corruption(error)
+            self._keyspace.report_read_error(error)
             self._notify_waiters()
             return
         except Exception as error:

@@ -13,8 +13,7 @@ from functools import partial
 from typing import Final
 
 from rusd.maintenance.compactor import Compactor
-from rusd.mvcc.store.backend import CorruptBackendError
-from rusd.mvcc.store.errors import KeyspaceError
+from rusd.mvcc.store.errors import BackendError, KeyspaceError
 from rusd.mvcc.store.hashing import HashResult, hash_history
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.node.linearizable_read import UNCONFIRMED_READ_ERRORS, ReadIndexBatcher
@@ -141,8 +140,8 @@ class CorruptionChecker:
     async def _run_check(self, compare: Callable[[], Awaitable[None]]) -> None:
         try:
             await compare()
-        except CorruptBackendError as error:
-            self._keyspace.report_corruption(error)
+        except BackendError as error:
+            self._keyspace.report_read_error(error)
         except KeyspaceError as error:
             self._log.warn("failed to run the corruption check", error=error)
 
@@ -216,8 +215,8 @@ class CorruptionChecker:
             # member.
             await self._reads.confirm()
             return _HASH_RESPONSE.pack(*await self._local_hash(revision))
-        except CorruptBackendError as error:
-            self._keyspace.report_corruption(error)
+        except BackendError as error:
+            self._keyspace.report_read_error(error)
             raise PeerCallError(str(error)) from None
         except (struct.error, KeyspaceError, *UNCONFIRMED_READ_ERRORS) as error:
             raise PeerCallError(str(error) or type(error).__name__) from None

@@ -25,6 +25,7 @@ from rusd.node.role import ClusterRole
 from rusd.peers.transport import PeerTransport
 from rusd.raft.raw_node import RawNode
 from rusd.runtime import syscalls
+from rusd.runtime.files import list_directory
 from rusd.runtime.histogram import Histogram
 from rusd.statemachine.membership import Membership
 
@@ -66,7 +67,7 @@ def check_quarantine(config: Config) -> Iterator[Finding]:
     data that was replaced, in the data directory and in `--wal-dir`.
     """
     parents = {Path(each).absolute() for each in (config.data_dir, config.wal_dir) if each}
-    for path in sorted(path for parent in parents for path in parent.glob("aside-*")):
+    for path in sorted(path for parent in parents for path in list_directory(parent, "aside-*")):
         yield Finding(
             DoctorCheck.QUARANTINE,
             Severity.WARNING,

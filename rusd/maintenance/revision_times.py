@@ -15,6 +15,7 @@ from typing import Final
 
 from rusd.mvcc.store.errors import UnknownTimeError
 from rusd.mvcc.store.keyspace import Keyspace
+from rusd.runtime.files import exists
 from rusd.runtime.tasks import PeriodicTask
 
 _SAMPLE_INTERVAL_S: Final = 1.0
@@ -151,7 +152,7 @@ def _load_samples(path: Path) -> "tuple[array[int], array[int]]":
     """Returns the revisions and times in a sample file; both are empty if it is missing or
     corrupt.
     """
-    data = path.read_bytes() if path.exists() else b""
+    data = path.read_bytes() if exists(path) else b""
     samples = array("q", data[: len(data) // _SAMPLE_BYTES * _SAMPLE_BYTES])
     revisions = samples[::2]
     times = samples[1::2]

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from rusd.mvcc.store.backend import CorruptBackendError
+from rusd.mvcc.store.errors import BackendError, BackendIOError, CorruptBackendError
 from rusd.node.environment import Environment
 from rusd.node.error_reporter import CorruptionReporter
 from rusd.runtime.log import Logger
@@ -16,7 +16,7 @@ from rusd.storage.verification import verify_database
 
 _MIN_INTERVAL_S: Final = 60.0
 """Seconds before the first scrub of the database, and the minimum between two periodic scrubs,
-unless `--scrub-interval` is shorter.
+unless `--scrub-interval` is shorter. A sector that stays unreadable for this long is corrupt.
 """
 _INTERVAL_TO_DURATION_RATIO: Final = 20
 """The interval between two periodic scrubs of the database, as a multiple of how long the last
@@ -89,6 +89,8 @@ class Scrubber:
         self._slice_started_at = 0.0
         self._last_clean_pass: tuple[_ScrubPass, float] | None = None
         """The last pass that found no corruption, and the monotonic time at which it finished."""
+        self._unreadable_since: tuple[str, float] = "", 0.0
+        """The unreadable sector at which the latest passes have failed, and when the first did."""
         self.last_success_at = 0.0
         """When the last scrub that found no corruption finished, in Unix seconds; 0 if there was
         none.
@@ -170,6 +172,12 @@ class Scrubber:
             return
         self._is_urgent = False
         self._schedule_next_pass(now - finished.started_at)
+        sector = str(error) if isinstance(error, BackendIOError) else ""
+        previous_sector, since = self._unreadable_since
+        if sector != previous_sector:
+            self._unreadable_since = sector, now
+        elif sector and now - since >= _MIN_INTERVAL_S:
+            error = CorruptBackendError(f"Corruption: {sector}")
         if error is None:
             last_success_at = self._environment.time()
             self._last_clean_pass = (finished, now)
@@ -192,14 +200,17 @@ class Scrubber:
         with temporary_checkpoint_dir(database.parent) as checkpoint:
             try:
                 self._engine.checkpoint(checkpoint)
+            except Exception as error:  # also if a snapshot has closed the database
+                return OSError(str(error))
+            try:
                 self._slice_started_at = self._environment.thread_time()
                 # A pass takes minutes, and each link keeps a file on disk that RocksDB may have
                 # replaced. So a link is removed as soon as its file is verified.
                 verify_database(checkpoint, lambda: self._throttle(database), Path.unlink)
-            except CorruptBackendError as error:
+            except BackendError as error:
                 # The checkpoint's files are links, which are gone when someone reads the message.
-                return CorruptBackendError(str(error).replace(str(checkpoint), str(database)))
-            except Exception as error:  # rocksdict has no error classes
+                return type(error)(str(error).replace(str(checkpoint), str(database)))
+            except Exception as error:  # whatever the cause, the next pass must be scheduled
                 return OSError(str(error))
         return None
 

@@ -14,6 +14,7 @@ from typing import Final
 
 from rusd.config import Config
 from rusd.membership.probe import PeerUrls, sorted_peer_urls
+from rusd.mvcc.store.errors import CorruptBackendError
 from rusd.mvcc.store.metadata import read_store_metadata
 from rusd.node.error_reporter import is_corruption
 from rusd.node.errors import BootstrapError
@@ -31,6 +32,7 @@ from rusd.storage.datadir import (
     wal_directory,
 )
 from rusd.storage.engine import has_database, open_state_table
+from rusd.storage.errors import IncompleteDatabaseError
 from rusd.storage.wal import is_unused, read_intact_frames
 from rusd.storage.wal_dir import is_foreign_wal
 
@@ -208,12 +210,10 @@ def _classify_data_dir(config: Config) -> tuple[DataDirState, DataSummary | None
     log = wal_directory(data_dir, config.wal_dir)
     try:
         tables = _read_database_summary(data_dir)
-    except OSError as error:
-        if is_corruption(error):
-            return DataDirState.CORRUPT, None, str(error)
-        if _has_voted_or_logged(log):
-            return DataDirState.ACTIVE, None, ""  # opening the database reports the error
-        tables = None  # a crash interrupted the creation of the database
+    except CorruptBackendError as error:
+        return DataDirState.CORRUPT, None, str(error)
+    except IncompleteDatabaseError:
+        tables = None
     if tables is None:
         if _has_voted_or_logged(log):
             problem = f"there is a log in {log}, and no database in {data_dir}"
@@ -237,12 +237,9 @@ def _read_database_summary(data_dir: Path) -> DataSummary | None:
     if not has_database(directory):
         return None
     with open_state_table(directory) as state:
-        try:
-            membership = Membership.load(state)
-            metadata = read_store_metadata(state)
-            epochs = load_epochs(state)
-        except Exception as error:  # rocksdict has no error classes
-            raise OSError(f"the database in {directory} cannot be read: {error}") from None
+        membership = Membership.load(state)
+        metadata = read_store_metadata(state)
+        epochs = load_epochs(state)
     if membership is None:
         return None
     position = History(epochs).position(metadata.consistent_index.position)
@@ -263,7 +260,7 @@ def _summarize_corrupt_data(config: Config) -> DataSummary:
     """
     data_dir = Path(config.data_dir)
     summaries = [each for path in _identity_files(config) if (each := _read_identity(path))]
-    with suppress(OSError):
+    with suppress(CorruptBackendError, IncompleteDatabaseError):
         if (tables := _read_database_summary(data_dir)) is not None:
             summaries.append(tables)
     summary = max(summaries, key=lambda each: each.position.index, default=DataSummary())
@@ -343,7 +340,7 @@ def _read_identity(path: Path) -> DataSummary | None:
             revision=int(stored["revision"]),
             is_read_replica=bool(stored.get("is_read_replica")),
         )
-    except (OSError, ValueError, KeyError, TypeError):
+    except (FileNotFoundError, ValueError, KeyError, TypeError):
         return None
 
 

@@ -11,9 +11,9 @@ from typing import Any, Final
 
 from google.protobuf.message import Message
 
-from rusd.mvcc.store.backend import CorruptBackendError
+from rusd.mvcc.store.errors import BackendError, CorruptBackendError
 from rusd.node.environment import REAL_ENVIRONMENT
-from rusd.node.errors import BootstrapError, CorruptDataDirError
+from rusd.node.errors import CorruptDataDirError
 from rusd.pb.fields import is_repeated
 from rusd.pb.rpc_pb2 import TxnRequest
 from rusd.runtime.log import Logger
@@ -41,10 +41,7 @@ _MAX_SUMMARY_CHARS: Final = 2000
 
 def is_corruption(error: Exception) -> bool:
     """Returns whether an error indicates corrupt data, which a restart does not fix."""
-    kinds = CorruptBackendError, CorruptWalError, CorruptDataDirError
-    # rocksdict has no exception classes. A BootstrapError only quotes an earlier error.
-    is_rocksdb_corruption = "Corruption" in str(error) and not isinstance(error, BootstrapError)
-    return isinstance(error, kinds) or is_rocksdb_corruption
+    return isinstance(error, (CorruptBackendError, CorruptWalError, CorruptDataDirError))
 
 
 def advice_fields(error: Exception) -> dict[str, str]:
@@ -92,8 +89,12 @@ class CorruptionReporter:
         self.count = 0
         """The number of corruption errors reported since startup."""
 
-    def report(self, error: CorruptBackendError) -> None:
-        """Records a corruption error, and logs it with advice for the operator."""
+    def report(self, error: BackendError) -> None:
+        """Logs a failed read with advice for the operator, and records it if it is corruption."""
+        if not isinstance(error, CorruptBackendError):
+            if self._rate_limiter.should_log(str(error)):
+                self._log.error("failed to read the database", error=error, advice="check the disk")
+            return
         self.last_error = str(error)
         self.found = True
         self.count += 1

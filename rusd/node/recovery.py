@@ -17,6 +17,7 @@ from rusd.raft.confchange import ConfChange, apply_change
 from rusd.raft.history import EPOCH_ID_BYTES, Epoch
 from rusd.raft.message import NO_MEMBER, Entry, EntryKind, HardState, InitialState, Snapshot
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
+from rusd.runtime.files import list_directory
 from rusd.runtime.log import Logger
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.epochs import EMPTY_CLUSTER_EPOCH, epoch_row, load_epochs
@@ -88,7 +89,7 @@ def recover(
     except CorruptDataDirError as error:
         if not force_new_cluster:
             if not wal.last_index:  # created just now; the operator may restore the lost WAL
-                for path in wal.directory.glob("*.log"):
+                for path in list_directory(wal.directory, "*.log"):
                     path.unlink()
             raise
         log.warn("continuing without the WAL; the latest writes may be lost", error=error)

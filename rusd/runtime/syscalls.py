@@ -16,8 +16,8 @@ _F_FULLFSYNC: Final[int | None] = getattr(fcntl, "F_FULLFSYNC", None)
 """macOS's fcntl command that also flushes the disk's write cache. Plain fsync there is not safe
 against power loss.
 """
-_UNSUPPORTED_ERRNOS: Final = (errno.ENOTSUP, errno.EINVAL, errno.ENOTTY)
-"""The errors with which a file system, such as a network one, rejects a macOS fcntl command."""
+_UNSUPPORTED_ERRNOS: Final = (errno.ENOTSUP, errno.ENOSYS, errno.EINVAL, errno.ENOTTY)
+"""The errors with which a file system, such as a network one, rejects an optional call."""
 
 _F_PREALLOCATE: Final[int | None] = getattr(
     fcntl, "F_PREALLOCATE", 42 if sys.platform == "darwin" else None
@@ -121,17 +121,23 @@ def _read_or_empty(path: Path) -> str:
         return ""
 
 
+@contextmanager
+def _if_supported() -> Iterator[None]:
+    """Ends the block without an error if the system does not support a call in it."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in _UNSUPPORTED_ERRNOS:
+            raise
+
+
 def sync(fd: int) -> None:
     """Makes a file or a directory's entries durable: fsync, or F_FULLFSYNC on macOS. Raises
     OSError.
     """
     if _F_FULLFSYNC is not None:
-        try:
+        with _if_supported():
             fcntl.fcntl(fd, _F_FULLFSYNC)
-        except OSError as error:
-            if error.errno not in _UNSUPPORTED_ERRNOS:
-                raise
-        else:
             return
     os.fsync(fd)
 
@@ -158,8 +164,12 @@ def write_synced(fd: int, data: bytes, offset: int) -> None:
 
     On Linux this is one system call, because a thread would wait for the GIL between two.
     """
-    if hasattr(os, "RWF_DSYNC") and os.pwritev(fd, (data,), offset, os.RWF_DSYNC) == len(data):
-        return
+    try:  # `_if_supported` would hold the GIL for another microsecond in each fsync
+        if hasattr(os, "RWF_DSYNC") and os.pwritev(fd, (data,), offset, os.RWF_DSYNC) == len(data):
+            return
+    except OSError as error:
+        if error.errno not in _UNSUPPORTED_ERRNOS:
+            raise
     write(fd, data, offset)
     sync_data(fd)
 
@@ -169,25 +179,15 @@ def allocate(fd: int, size: int) -> None:
     current_size = os.fstat(fd).st_size
     if size <= current_size:
         return
-    if hasattr(os, "posix_fallocate"):
-        os.posix_fallocate(fd, current_size, size - current_size)
-    elif _preallocate(fd, size - current_size):
-        os.ftruncate(fd, size)
-    else:
-        for start in range(current_size, size, _ZERO_FILL_CHUNK_BYTES):
-            write(fd, bytes(min(_ZERO_FILL_CHUNK_BYTES, size - start)), start)
-
-
-def _preallocate(fd: int, size: int) -> bool:
-    """Reserves `size` bytes after the end of a file on macOS. Returns False if that is
-    unsupported.
-    """
-    if _F_PREALLOCATE is None:
-        return False
-    try:
-        fcntl.fcntl(fd, _F_PREALLOCATE, _FSTORE.pack(_F_ALLOCATEALL, _F_PEOFPOSMODE, 0, size, 0))
-    except OSError as error:
-        if error.errno not in _UNSUPPORTED_ERRNOS:
-            raise
-        return False
-    return True
+    added = size - current_size
+    with _if_supported():
+        if hasattr(os, "posix_fallocate"):
+            os.posix_fallocate(fd, current_size, added)
+            return
+        if _F_PREALLOCATE is not None:
+            request = _FSTORE.pack(_F_ALLOCATEALL, _F_PEOFPOSMODE, 0, added, 0)
+            fcntl.fcntl(fd, _F_PREALLOCATE, request)
+            os.ftruncate(fd, size)
+            return
+    for start in range(current_size, size, _ZERO_FILL_CHUNK_BYTES):
+        write(fd, bytes(min(_ZERO_FILL_CHUNK_BYTES, size - start)), start)

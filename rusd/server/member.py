@@ -39,6 +39,7 @@ from rusd.membership.startup import StartupHooks, StartupProcedure
 from rusd.node.environment import REAL_ENVIRONMENT, Environment
 from rusd.node.proposer import ProposalLimits
 from rusd.node.recovery import recover
+from rusd.runtime.files import exists
 from rusd.runtime.log import Logger
 from rusd.runtime.memory_plan import plan_memory
 from rusd.server.consensus import Consensus
@@ -105,7 +106,7 @@ class Member:
             forced_marker = data_dir / _FORCED_MARKER_FILE
             resolution = read_pending_resolution(data_dir, environment.time())
             force = resolution.force_new_cluster or (
-                config.force_new_cluster and not forced_marker.exists()
+                config.force_new_cluster and not exists(forced_marker)
             )
             local = inspect_data_dir(config, restart, environment.time())
             if force and local.data_state is DataDirState.RESTORED:

@@ -38,7 +38,7 @@ class Storage:
         log_administrative_changes(applier, log)
         self.watchers = WatchHub(self.keyspace, environment.now)
         self.corruption_reporter = CorruptionReporter(log, environment.now)
-        self.keyspace.subscribe_to_corruption(self.corruption_reporter.report)
+        self.keyspace.subscribe_to_read_errors(self.corruption_reporter.report)
         self.executor = environment.create_executor(2, "background")
         """The threads for blocking work on the data directory, such as flushes."""
         self.keyspace.disk.start(

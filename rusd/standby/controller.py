@@ -7,7 +7,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
-from rusd.mvcc.store.backend import CorruptBackendError
+from rusd.mvcc.store.errors import BackendError
 from rusd.node.errors import BootstrapError
 from rusd.node.leadership.ranking import TransferReason
 from rusd.node.lease_renewal import LeaseRenewer
@@ -249,11 +249,11 @@ class StandbyController:
                 await self._run_once(job)
             except StaleStateError:
                 pass
+            except BackendError as error:
+                context.keyspace.report_read_error(error)
+                failure = str(error)
             except EXPECTED_ERRORS as error:
                 failure = explain(error)
-            except CorruptBackendError as error:
-                context.keyspace.report_corruption(error)
-                failure = str(error)
             except Exception as error:
                 message = f"the standby's {name} job has failed"
                 asyncio.get_running_loop().call_exception_handler(

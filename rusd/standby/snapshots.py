@@ -22,6 +22,7 @@ from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2 as pb
 from rusd.pb.auth_pb2 import Role, User
 from rusd.runtime import syscalls
+from rusd.runtime.files import list_directory
 from rusd.standby.context import StandbyContext
 from rusd.standby.errors import StandbyError
 from rusd.standby.remote import RemoteMember
@@ -43,7 +44,7 @@ def _directory(context: StandbyContext) -> Path:
 
 def remove_downloads(context: StandbyContext) -> None:
     """Deletes the downloads that a crash has left. Raises OSError."""
-    for path in _directory(context).glob(_DOWNLOAD_PATTERN):
+    for path in list_directory(_directory(context), _DOWNLOAD_PATTERN):
         path.unlink()
 
 
@@ -128,7 +129,7 @@ def read_auth(snapshot: BackupReader) -> pb.Auth:
 
 def previous_copies(context: StandbyContext) -> list[Path]:
     """Returns the files of `save_previous_copy` on this member."""
-    return sorted(_directory(context).glob(_PREVIOUS_COPY_PATTERN))
+    return list_directory(_directory(context), _PREVIOUS_COPY_PATTERN)
 
 
 def previous_copy_path(context: StandbyContext) -> Path:

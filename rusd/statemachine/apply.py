@@ -24,7 +24,7 @@ from rusd.mvcc.execution.fast_path import ParsedTxn, parse_fast_path_txn, parse_
 from rusd.mvcc.execution.prefetch import load_values
 from rusd.mvcc.execution.read_set import ReadSet
 from rusd.mvcc.execution.txn import PlainPut, TxnPlan, WriteOutcome, WriteResult
-from rusd.mvcc.store.backend import CorruptBackendError
+from rusd.mvcc.store.backend import get
 from rusd.mvcc.store.errors import (
     CompactedError,
     FutureRevisionError,
@@ -238,10 +238,10 @@ class Applier:
         self.membership: Final = membership
         self.on_internal_error = on_internal_error
         store = AuthStore.load(keyspace.backend.state)
-        self.alarms: Final = AlarmStore(keyspace.backend.state.get(AlarmStore.ROW))
+        self.alarms: Final = AlarmStore(get(keyspace.backend.state, AlarmStore.ROW))
         self.reserve: Final = SpaceReserve(keyspace)
         self.auth_applier: Final = AuthApplier(store, keyspace)
-        self.feature_level: Final = FeatureLevel(keyspace.backend.state.get(FeatureLevel.ROW))
+        self.feature_level: Final = FeatureLevel(get(keyspace.backend.state, FeatureLevel.ROW))
         self.authorizer: Final = Authorizer(store, lessor)
         self.revision_authors = RevisionAuthors(keyspace)
         self.archive: Final = ArchiveRows(keyspace)
@@ -324,9 +324,9 @@ class Applier:
         self.membership.reload(state)
         self.auth_applier.store.reload(state)
         self.authorizer.clear_cache()
-        self.alarms.reload(state.get(AlarmStore.ROW))
+        self.alarms.reload(get(state, AlarmStore.ROW))
         self.reserve.reload()
-        self.feature_level.reload(state.get(FeatureLevel.ROW))
+        self.feature_level.reload(get(state, FeatureLevel.ROW))
         self.archive.reload()
         self.role.reload()
         self._select_handlers()
@@ -804,12 +804,8 @@ def _refuse_as_not_primary(_: Any) -> WriteResult:
 def _is_local_error(error: Exception) -> bool:
     """Returns whether an error may be specific to this member, such as a disk failure or lack of
     memory, rather than a bug that every member hits.
-
-    A plain `Exception` counts, because RocksDB raises those.
     """
-    return (
-        isinstance(error, (MemoryError, OSError, CorruptBackendError)) or type(error) is Exception
-    )
+    return isinstance(error, (MemoryError, OSError))
 
 
 _MUTATING_KINDS: Final = (

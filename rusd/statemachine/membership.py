@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from rocksdict import Rdict
 
-from rusd.mvcc.store.backend import scan_prefix
+from rusd.mvcc.store.backend import get, scan_prefix
 from rusd.pb.membership_pb2 import Resolution, Superseded
 from rusd.pb.rpc_pb2 import Member
 from rusd.raft.confchange import ConfChange, ConfChangeKind
@@ -170,7 +170,7 @@ class Membership:
         """Reads the membership from the state table. Returns None for a new member, which
         has none.
         """
-        stored: bytes | None = state.get(CLUSTER_ROW)
+        stored = get(state, CLUSTER_ROW)
         if stored is None:
             return None
         membership = cls(*_CLUSTER_STRUCT.unpack(stored))
@@ -183,7 +183,7 @@ class Membership:
         for _, row in scan_prefix(state, _MEMBER_ROW_PREFIX):
             member = Member.FromString(row)
             self.members[member.ID] = member
-        self.resolution = Resolution.FromString(state.get(_RESOLUTION_ROW) or b"")
+        self.resolution = Resolution.FromString(get(state, _RESOLUTION_ROW) or b"")
         self.removed.clear()
         self.awaiting_replacement.clear()
         for name, row in scan_prefix(state, _REMOVED_ROW_PREFIX):
@@ -191,7 +191,7 @@ class Membership:
             self.removed.add(id_)
             if row:
                 self.awaiting_replacement[id_] = Member.FromString(row)
-        stored: bytes | None = state.get(_CONF_STATE_ROW)
+        stored = get(state, _CONF_STATE_ROW)
         # A table without the row was written by a version whose clusters had one member.
         self.conf_state = (
             ConfState(voters=(self.local_id,)) if stored is None else decode_conf_state(stored)

@@ -12,8 +12,9 @@ from typing import Final
 from rusd.auth.store import ROOT
 from rusd.mvcc.execution.prefix_quota_requests import delete_quota, set_quota
 from rusd.mvcc.execution.txn import WriteOutcome, WriteResult
-from rusd.mvcc.store.backend import CorruptBackendError, get
+from rusd.mvcc.store.backend import get
 from rusd.mvcc.store.encoding import u32
+from rusd.mvcc.store.errors import CorruptBackendError
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.mvcc.store.replication import find_conflict
 from rusd.pb import standby_pb2 as pb

@@ -37,6 +37,7 @@ from pathlib import Path
 from typing import Final
 
 from rusd.runtime import syscalls
+from rusd.runtime.files import exists, is_directory, list_directory
 from rusd.runtime.log import Logger
 
 KEYSPACE_DIR_PREFIX: Final = "keyspace"
@@ -53,18 +54,18 @@ def current_database(member_dir: Path) -> Path:
     Raises OSError if the pointer file `CURRENT` names a directory that does not exist.
     """
     pointer = member_dir / _CURRENT_FILE
-    if not pointer.exists():
+    if not exists(pointer):
         return member_dir / KEYSPACE_DIR_PREFIX
     name = pointer.read_text(encoding="utf-8").strip()
     directory = member_dir / name
-    if not name.startswith(KEYSPACE_DIR_PREFIX) or "/" in name or not directory.is_dir():
+    if not name.startswith(KEYSPACE_DIR_PREFIX) or "/" in name or not is_directory(directory):
         raise OSError(f"{pointer} names {name!r} as the database, but it does not exist")
     return directory
 
 
 def has_database_directory(member_dir: Path) -> bool:
     """Returns whether `<data-dir>/member` has a database of rusd, whether or not it is readable."""
-    return any(member_dir.glob(f"{KEYSPACE_DIR_PREFIX}*/*"))
+    return any(map(list_directory, list_directory(member_dir, f"{KEYSPACE_DIR_PREFIX}*")))
 
 
 def set_current_database(directory: Path) -> None:
@@ -97,7 +98,7 @@ def remove_leftovers(member_dir: Path) -> list[Path]:
     leftovers = [
         path
         for pattern in (KEYSPACE_DIR_PREFIX + "*", _CHECKPOINT_DIR_PREFIX + "*")
-        for path in sorted(member_dir.glob(pattern))
+        for path in list_directory(member_dir, pattern)
         if path != active
     ]
     for path in leftovers:
@@ -118,9 +119,11 @@ def lock_directory(data_dir: Path) -> int:
     lock = os.open(data_dir, os.O_RDONLY | os.O_CLOEXEC)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except OSError:
+    except OSError as error:
         os.close(lock)
-        raise OSError(f"another process uses the data directory {data_dir}") from None
+        if isinstance(error, BlockingIOError):
+            raise OSError(f"another process uses the data directory {data_dir}") from None
+        raise OSError(f"cannot lock the data directory {data_dir}: {error.strerror}") from None
     return lock
 
 
@@ -138,7 +141,7 @@ def restrict_permissions(data_dir: Path, log: Logger) -> None:
             'The recommended permission is "-rwx------" to prevent possible unprivileged access to '
             "the data",
         )
-    for path in (*data_dir.glob("member"), *data_dir.glob("member/**/*")):
+    for path in (data_dir / "member", *(data_dir / "member").rglob("*")):
         with suppress(OSError):  # another user's file, or a dangling symbolic link
             mode = stat.S_IMODE(path.stat().st_mode)
             if mode & _NON_OWNER_PERMISSIONS:
@@ -150,13 +153,14 @@ def make_directory(path: Path) -> None:
 
     Without that sync, a crash could lose the directory together with all synced files in it.
     """
-    if not path.parent.exists():
+    if not exists(path.parent):
         make_directory(path.parent)
     path.mkdir(0o700, exist_ok=True)
     # An unreadable or read-only parent cannot be synced, but then this process did not create the
     # directory.
-    if os.access(path.parent, os.R_OK | os.W_OK):
-        sync_directory(path.parent)
+    with suppress(PermissionError):
+        if not os.statvfs(path.parent).f_flag & os.ST_RDONLY:
+            sync_directory(path.parent)
 
 
 def replace_file(path: Path, text: str) -> None:

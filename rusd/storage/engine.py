@@ -35,10 +35,19 @@ from rocksdict import (
     SstFileWriter,
 )
 
-from rusd.mvcc.store.backend import EVENTS_TABLE, HISTORY_TABLE, KEY_TABLES, LATEST_TABLE, Backend
+from rusd.mvcc.store.backend import (
+    EVENTS_TABLE,
+    HISTORY_TABLE,
+    KEY_TABLES,
+    LATEST_TABLE,
+    Backend,
+    translate_error,
+)
 from rusd.runtime.fd_limit import max_database_files
+from rusd.runtime.files import exists, list_directory
 from rusd.runtime.memory_plan import plan_memory
 from rusd.storage.datadir import current_database, make_directory, temporary_checkpoint_dir
+from rusd.storage.errors import IncompleteDatabaseError
 
 _MIB: Final = 1 << 20
 _SST_FILE_BYTES: Final = 4 * _MIB
@@ -149,7 +158,7 @@ class Engine:
         # Overwriting keys in order creates level-0 files that do not overlap. RocksDB compacts each
         # of them separately with a whole level-1 file, so level-1 files are kept small.
         families[LATEST_TABLE].set_target_file_size_base(_MIB)
-        with _as_os_error(f"the database in {self.path} cannot be opened"):
+        with _translated_errors(f"the database in {self.path} cannot be opened"):
             self._db = Rdict(str(self.path), options, families)
             self.tables = Backend.from_db(self._db)
             self._set_bottommost_delay(_BOTTOMMOST_COMPACTION_DELAY_S)
@@ -209,7 +218,7 @@ class Engine:
         """
         options = IngestExternalFileOptions()
         options.set_move_files(True)
-        with _as_os_error(f"{path} cannot be ingested into the database"):
+        with _translated_errors(f"{path} cannot be ingested into the database"):
             self._db.get_column_family(table).ingest_external_file([str(path)], options)
 
     def _flush_by_checkpoint(self, db: Rdict, path: Path) -> None:
@@ -217,7 +226,7 @@ class Engine:
         this raises OSError on failure, but it holds the GIL.
         """
         failure = f"the database in {path} could not be flushed"
-        with temporary_checkpoint_dir(path.parent) as checkpoint, _as_os_error(failure):
+        with temporary_checkpoint_dir(path.parent) as checkpoint, _translated_errors(failure):
             Checkpoint(db).create_checkpoint(str(checkpoint))
 
     def compact(self) -> None:
@@ -266,7 +275,7 @@ class Engine:
         OSError.
         """
         self.flush()
-        with _as_os_error(f"cannot create a checkpoint of the database in {self.path}"):
+        with _translated_errors(f"cannot create a checkpoint of the database in {self.path}"):
             path.mkdir(mode=0o700)
             try:
                 _link_checkpoint(Path(self._db.path()), path)
@@ -379,7 +388,7 @@ def _link_checkpoint(database: Path, copy: Path) -> None:
     linked = set[str]()
     while True:
         manifest, size = _current_manifest(database)
-        for name in {file.name for file in database.glob("*.sst")} - linked:
+        for name in {file.name for file in list_directory(database, "*.sst")} - linked:
             with suppress(FileNotFoundError):
                 os.link(database / name, copy / name)
                 linked.add(name)
@@ -396,7 +405,7 @@ def prune_checkpoint(copy: Path, state: Rdict) -> None:
     `state` is the checkpoint's default column family, opened with `open_state_table`.
     """
     files = {file["name"].lstrip("/") for file in state.live_files()}
-    for file in copy.glob("*.sst"):
+    for file in list_directory(copy, "*.sst"):
         if file.name not in files:
             file.unlink()
 
@@ -421,7 +430,7 @@ class SstWriter:
     def __init__(self, path: Path) -> None:
         self._error_prefix = f"{path} cannot be written"
         self._writer = SstFileWriter(_column_family_options(Cache(0)))
-        with _as_os_error(self._error_prefix):
+        with _translated_errors(self._error_prefix):
             self._writer.open(str(path))
 
     def write(self, rows: list[tuple[bytes, bytes | None]]) -> None:
@@ -429,7 +438,7 @@ class SstWriter:
         deletion.
         """
         writer = self._writer
-        with _as_os_error(self._error_prefix):
+        with _translated_errors(self._error_prefix):
             for key, value in rows:
                 if value is None:
                     del writer[key]
@@ -438,17 +447,17 @@ class SstWriter:
 
     def finish(self) -> None:
         """Completes the file and syncs it."""
-        with _as_os_error(self._error_prefix):
+        with _translated_errors(self._error_prefix):
             self._writer.finish()
 
 
 @contextmanager
-def _as_os_error(prefix: str) -> Iterator[None]:
-    """Converts any error of rocksdict, which has no exception classes, into an OSError."""
+def _translated_errors(prefix: str) -> Iterator[None]:
+    """Converts an error of rocksdict into a `BackendError` whose message starts with `prefix`."""
     try:
         yield
     except Exception as error:
-        raise OSError(f"{prefix}: {error}") from error
+        raise translate_error(error, f"{prefix}: ") from error
 
 
 @contextmanager
@@ -477,8 +486,13 @@ def open_read_only(path: Path) -> Iterator[Backend]:
 @contextmanager
 def _open_db_read_only(path: Path, options: Options) -> Iterator[Rdict]:
     families = dict.fromkeys(KEY_TABLES, _base_options())
-    with _as_os_error(f"the database in {path} cannot be opened"):
-        db = Rdict(str(path), options, families, AccessType.read_only())
+    try:
+        with _translated_errors(f"the database in {path} cannot be opened"):
+            db = Rdict(str(path), options, families, AccessType.read_only())
+    except OSError as error:
+        if "Column family not found" in str(error):  # rocksdict has no error classes
+            raise IncompleteDatabaseError(str(error)) from None
+        raise
     try:
         yield db
     finally:
@@ -487,7 +501,7 @@ def _open_db_read_only(path: Path, options: Options) -> Iterator[Rdict]:
 
 def has_database(path: Path) -> bool:
     """Returns whether RocksDB has created a database in a directory."""
-    return (path / _CURRENT_FILE).exists()
+    return exists(path / _CURRENT_FILE)
 
 
 def destroy_database(path: Path) -> bool:
@@ -495,7 +509,7 @@ def destroy_database(path: Path) -> bool:
     try:
         Rdict.destroy(str(path))
     except Exception:  # rocksdict has no error classes
-        return not path.exists()
+        return not exists(path)
     return True
 
 

@@ -1,6 +1,10 @@
-"""Errors of the write-ahead log (WAL)."""
+"""Errors of the write-ahead log (WAL) and of the database's files."""
 
 from pathlib import Path
+
+
+class IncompleteDatabaseError(OSError):
+    """A database lacks column families, as after a crash during its creation."""
 
 
 class WalDiskFullError(OSError):

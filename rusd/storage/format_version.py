@@ -17,6 +17,7 @@ from typing import Final
 
 import rusd
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
+from rusd.runtime.files import exists, is_directory, list_directory
 from rusd.storage.datadir import has_database_directory, make_directory, replace_file
 
 _FORMAT_OF_LEVEL_1: Final = 5
@@ -83,7 +84,7 @@ def upgrade_format(data_dir: Path, level: int) -> None:
 
 def has_rusd_data(data_dir: Path) -> bool:
     """Returns whether a data directory has a database of rusd that was not rolled back to etcd."""
-    return (data_dir / _FORMAT_FILE).exists() and has_database_directory(data_dir / "member")
+    return exists(data_dir / _FORMAT_FILE) and has_database_directory(data_dir / "member")
 
 
 def is_etcd_data_dir(data_dir: Path) -> bool:
@@ -91,7 +92,7 @@ def is_etcd_data_dir(data_dir: Path) -> bool:
 
     For a directory of rusd, the check costs one `stat` call.
     """
-    return (data_dir / "member" / "snap" / "db").exists()
+    return exists(data_dir / "member" / "snap" / "db")
 
 
 def reject_overlooked_etcd_data(data_dir: Path, volume: Path) -> None:
@@ -100,13 +101,15 @@ def reject_overlooked_etcd_data(data_dir: Path, volume: Path) -> None:
 
     Bitnami's image, for one, keeps its data in the directory `data` of its volume.
     """
-    if (data_dir / _FORMAT_FILE).exists() or not volume.is_dir():
+    if exists(data_dir / _FORMAT_FILE) or not is_directory(volume):
         return
     for directory in (volume, *sorted(volume.iterdir())):
         try:
             member = directory / "member"
-            has_files = (member / "snap" / "db").exists() or any(member.glob("wal/*.wal"))
-            if not has_files or (directory / _FORMAT_FILE).exists():
+            has_files = exists(member / "snap" / "db") or any(
+                list_directory(member / "wal", "*.wal")
+            )
+            if not has_files or exists(directory / _FORMAT_FILE):
                 continue
         except PermissionError:
             if directory.name != "data":  # such as lost+found

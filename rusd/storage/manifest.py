@@ -15,8 +15,8 @@ from typing import Final
 
 import google_crc32c
 
-from rusd.mvcc.store.backend import CorruptBackendError
 from rusd.mvcc.store.encoding import varint_at
+from rusd.mvcc.store.errors import BackendIOError, CorruptBackendError
 
 STATE_COLUMN_FAMILY: Final = "default"
 """The name of the RocksDB column family that holds metadata, such as the applied index, members and
@@ -91,9 +91,10 @@ def live_files(database: Path, pace: Callable[[], None] = lambda: None) -> list[
     except OSError as error:
         if error.errno not in (errno.ENOENT, errno.EIO):
             raise
-        raise CorruptBackendError(
-            f"Corruption: cannot read the MANIFEST of {database}: {error.strerror}"
-        ) from None
+        problem = f"cannot read the MANIFEST of {database}: {error.strerror}"
+        if error.errno == errno.EIO:
+            raise BackendIOError(problem) from None
+        raise CorruptBackendError(f"Corruption: {problem}") from None
     if not files.has_records:
         raise CorruptBackendError(f"Corruption: {path} is empty")
     return [files.live[number] for number in sorted(files.live)]

@@ -10,6 +10,7 @@ from pathlib import Path
 from time import monotonic, sleep
 from typing import Final
 
+from rusd.runtime.files import list_directory
 from rusd.storage.datadir import sync_directory
 
 _STEP_BYTES: Final = 2 << 20
@@ -52,7 +53,7 @@ def release_table_files(checkpoint: Path) -> None:
     """
     freed_bytes = 0
     started_at = monotonic()
-    for path in list(checkpoint.glob("*.sst")):
+    for path in list_directory(checkpoint, "*.sst"):
         status = path.stat()
         path.unlink()
         freed_bytes += status.st_size if status.st_nlink == 1 else 0

@@ -5,6 +5,8 @@ from contextlib import suppress
 from pathlib import Path
 from threading import Thread
 
+from rusd.runtime.files import list_directory
+
 
 def warm_page_cache(database_dir: Path, max_bytes: int) -> Thread:
     """Starts a thread that reads up to `max_bytes` of the SST files, newest first. Sequential reads
@@ -20,7 +22,7 @@ def _read_files(database_dir: Path, max_bytes: int) -> None:
     # index is being loaded.
     # OSError: a Raft snapshot has replaced the database, or the system is not Linux.
     with suppress(OSError), Path(os.devnull).open("wb") as sink:
-        for path in sorted(database_dir.glob("*.sst"), reverse=True):
+        for path in sorted(list_directory(database_dir, "*.sst"), reverse=True):
             with suppress(FileNotFoundError), path.open("rb", buffering=0) as file:
                 if max_bytes > 0:
                     max_bytes -= os.sendfile(sink.fileno(), file.fileno(), 0, max_bytes)

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from rusd.raft.message import Divergence
+from rusd.runtime.files import exists, list_directory
 from rusd.storage.datadir import (
     KEYSPACE_DIR_PREFIX,
     replace_file,
@@ -63,16 +64,20 @@ def move_to_quarantine(data_dir: Path, wal: str, now: float) -> Path:
     The WAL files in --wal-dir (`wal`) move to a subdirectory of the same name there. No process may
     be using the files. `now` is a Unix time in seconds. Raises OSError.
     """
-    while (
+    while exists(
         quarantine_dir := data_dir / time.strftime(_QUARANTINE_NAME_FORMAT, time.gmtime(now))
-    ).exists():
+    ):
         now += 1
     quarantine_dir.mkdir(0o700)
-    if (data_dir / "member").exists():
+    if exists(data_dir / "member"):
         (data_dir / "member").rename(quarantine_dir / "member")
     if segments := separate_wal_segments(wal):
         (Path(wal) / quarantine_dir.name).mkdir(0o700, exist_ok=True)
-        for path in (*segments, *Path(wal).glob(IDENTITY_FILE), *Path(wal).glob(WAL_ID_FILE)):
+        for path in (
+            *segments,
+            *list_directory(Path(wal), IDENTITY_FILE),
+            *list_directory(Path(wal), WAL_ID_FILE),
+        ):
             path.rename(path.parent / quarantine_dir.name / path.name)
         sync_directory(Path(wal))
     sync_directory(quarantine_dir)
@@ -87,7 +92,7 @@ def move_to_quarantine(data_dir: Path, wal: str, now: float) -> Path:
 
 def has_quarantined_data(data_dir: Path) -> bool:
     """Returns whether the data directory contains a quarantine directory."""
-    return any(data_dir.glob(f"{_QUARANTINE_PREFIX}*"))
+    return any(list_directory(data_dir, f"{_QUARANTINE_PREFIX}*"))
 
 
 def blocking_quarantine_dir(data_dir: Path, now: float) -> Path | None:
@@ -98,19 +103,19 @@ def blocking_quarantine_dir(data_dir: Path, now: float) -> Path | None:
     directory if there are three or more. This way, a disk that keeps corrupting data gets noticed
     and does not fill up with copies. `now` is a Unix time in seconds.
     """
-    quarantine_dirs = sorted(data_dir.glob(f"{_QUARANTINE_PREFIX}*"))
+    quarantine_dirs = list_directory(data_dir, f"{_QUARANTINE_PREFIX}*")
     yesterday = time.strftime(
         _QUARANTINE_NAME_FORMAT, time.gmtime(now - _MIN_QUARANTINE_INTERVAL_S)
     )
     for quarantine_dir in quarantine_dirs:
-        if quarantine_dir.name > yesterday and not (quarantine_dir / _DIVERGED_FILE).exists():
+        if quarantine_dir.name > yesterday and not exists(quarantine_dir / _DIVERGED_FILE):
             return quarantine_dir
     return quarantine_dirs[0] if len(quarantine_dirs) >= _MAX_QUARANTINE_DIRS else None
 
 
 def separate_wal_segments(wal: str) -> list[Path]:
     """Returns the WAL segment files in --wal-dir (`wal`), or none if the flag is not set."""
-    return sorted(Path(wal).glob("*.log")) if wal else []
+    return list_directory(Path(wal), "*.log") if wal else []
 
 
 def clear_divergence(data_dir: Path) -> None:

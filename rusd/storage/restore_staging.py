@@ -20,6 +20,7 @@ from fnmatch import fnmatch
 from pathlib import Path
 from typing import Final
 
+from rusd.runtime.files import exists, is_directory, is_regular_file, list_directory
 from rusd.storage.datadir import lock_directory, make_directory, sync_directory, wal_directory
 from rusd.storage.wal import read_intact_frames
 
@@ -60,17 +61,17 @@ def staged_restore(data_dir: Path, wal: str) -> Iterator[StagedRestore]:
     with ExitStack() as locked, ExitStack() as undo:
         _require_empty(data_dir, "data-dir", wal_dir)
         for directory in (data_dir, wal_dir):
-            if not directory.exists():
+            if not exists(directory):
                 undo.callback(_remove_if_empty, directory)
         locked.callback(os.close, lock_directory(data_dir))
         _require_empty(data_dir, "data-dir", wal_dir)  # another process may have been faster
-        if staging.exists() and _is_new_wal(wal_dir):
+        if exists(staging) and _is_new_wal(wal_dir):
             _remove_wal(wal_dir)
         _require_empty(wal_dir, "wal-dir", wal_dir)
         make_directory(staging)
         # The directory itself stays, because it marks the restore as incomplete.
         for path in staging.iterdir():
-            shutil.rmtree(path) if path.is_dir() else path.unlink()
+            shutil.rmtree(path) if is_directory(path) else path.unlink()
         undo.callback(shutil.rmtree, staging, ignore_errors=True)
         undo.callback(_remove_wal, wal_dir)
         yield StagedRestore(staging, wal_dir)
@@ -87,7 +88,7 @@ def reject_interrupted_restore(data_dir: Path) -> None:
     The caller holds the directory's lock.
     """
     staging = data_dir / _STAGING_DIR
-    if staging.exists() and not (data_dir / "member").exists():
+    if exists(staging) and not exists(data_dir / "member"):
         raise OSError(
             f"a restore into {data_dir} was interrupted: run it again. To start without its data, "
             f"delete {staging}"
@@ -106,12 +107,12 @@ def is_unused_volume(data_dir: Path) -> bool:
 
 
 def _entries_except(directory: Path, patterns: tuple[str, ...]) -> list[Path]:
-    paths = directory.iterdir() if directory.exists() else ()
+    paths = list_directory(directory)
     return [path for path in paths if not any(fnmatch(path.name, each) for each in patterns)]
 
 
 def _require_empty(directory: Path, flag: str, wal_dir: Path) -> None:
-    if directory.is_file() or any(
+    if is_regular_file(directory) or any(
         path.resolve() != wal_dir for path in _entries_except(directory, _UNRELATED_TO_MEMBER)
     ):
         raise RestoreError(f'{flag} "{directory}" not empty or could not be read')
@@ -127,7 +128,7 @@ def _is_new_wal(wal_dir: Path) -> bool:
 
 def _remove_wal(wal_dir: Path) -> None:
     for pattern in _NEW_WAL_FILES:
-        for path in wal_dir.glob(pattern):
+        for path in list_directory(wal_dir, pattern):
             path.unlink()
 
 

@@ -12,7 +12,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Final, Generic, NamedTuple, TypeVar
 
-from rusd.mvcc.store.backend import CorruptBackendError
+from rusd.mvcc.store.errors import BackendError
 from rusd.mvcc.store.repair import infer_table, needs_range_deletions
 from rusd.storage.manifest import KEY_SUFFIX_BYTES, LiveFile
 from rusd.storage.sst import (
@@ -163,7 +163,7 @@ class SalvageReader:
             with open_sst(self._database / file.name) as table:
                 self._read_range_deletions(table, file)
                 self._scan_blocks(table, scan)
-        except CorruptBackendError as error:
+        except BackendError as error:
             self.errors.append(str(error))
             self.gaps.append(UnreadableRange(file.first_key, file.last_key, file))
         return scan
@@ -174,7 +174,7 @@ class SalvageReader:
             for stored_key, end in block_entries(table.block(handle)) if handle else ():
                 key, sequence, _ = _split_internal_key(stored_key, file.first_sequence)
                 self._deletions.append(_RangeDeletion(key, end, sequence))
-        except CorruptBackendError as error:
+        except BackendError as error:
             self.errors.append(str(error))
             if needs_range_deletions(file.table):
                 self.gaps.append(UnreadableRange(file.first_key, file.last_key, file))
@@ -184,7 +184,7 @@ class SalvageReader:
         is_in_gap = False
         try:
             handles = [handle for _, handle in table.data_blocks()]
-        except CorruptBackendError as error:
+        except BackendError as error:
             self.errors.append(str(error))
             scan.blocks = list(_blocks_without_index(table, file))
             if not scan.blocks or _block_keys(table, scan.blocks[-1])[-1] != file.last_key:
@@ -195,7 +195,7 @@ class SalvageReader:
         for handle in handles:
             try:
                 table.read_verified(handle)
-            except CorruptBackendError as error:
+            except BackendError as error:
                 self.errors.append(str(error))
                 is_in_gap = True
                 continue
@@ -267,7 +267,7 @@ def _blocks_without_index(table: SstFile, file: LiveFile) -> Iterator[SstBlockHa
     """
     offset = 0
     last = file.first_key
-    with suppress(CorruptBackendError, IndexError):  # the filter follows them: it has no entries
+    with suppress(BackendError, IndexError):  # the filter follows them: it has no entries
         while handle := table.find_block(offset, _MAX_BLOCK_BYTES):
             keys = [last, *_block_keys(table, handle), file.last_key]
             if len(keys) < 3 or keys != sorted(keys):

@@ -26,8 +26,8 @@ from typing import Final, NamedTuple
 import lz4.block
 from xxhash import xxh3_64, xxh3_64_intdigest
 
-from rusd.mvcc.store.backend import CorruptBackendError
 from rusd.mvcc.store.encoding import varint, varint_at
+from rusd.mvcc.store.errors import BackendIOError, CorruptBackendError
 
 RANGE_DELETIONS_BLOCK: Final = b"rocksdb.range_del"
 PROPERTIES_BLOCK: Final = b"rocksdb.properties"
@@ -154,19 +154,21 @@ class SstFile:
         return self._buffer[start : start + size]
 
     def _read_ahead(self, offset: int, size: int) -> bytes:
-        for attempt in (
-            max(size, _READAHEAD_BYTES),
-            size,
-        ):  # the bad sector may be in a later block
+        # The second attempt avoids a bad sector in a later block.
+        for attempt in (max(size, _READAHEAD_BYTES), size):
             try:
                 data = os.pread(self._descriptor, attempt, offset)
+                while len(data) < size and (
+                    more := os.pread(self._descriptor, size - len(data), offset + len(data))
+                ):
+                    data += more
             except OSError as error:
                 if error.errno != errno.EIO:
                     raise
             else:
                 if len(data) >= size:
                     return data
-        raise self._corruption_error("unreadable sector", offset)
+        raise BackendIOError(f"unreadable sector in {self.path} offset {offset}")
 
     def _corruption_error(self, reason: str, offset: int) -> CorruptBackendError:
         return CorruptBackendError(f"Corruption: {reason} in {self.path} offset {offset}")

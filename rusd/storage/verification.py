@@ -4,7 +4,7 @@ from collections.abc import Callable
 from itertools import chain
 from pathlib import Path
 
-from rusd.mvcc.store.backend import CorruptBackendError
+from rusd.mvcc.store.errors import CorruptBackendError
 from rusd.storage.manifest import live_files
 from rusd.storage.sst import open_sst
 
@@ -22,7 +22,8 @@ def verify_database(
         on_verified: Called with each table file that is intact, and is not read again.
 
     Raises:
-        CorruptBackendError: A file is corrupt, truncated, missing or has an unreadable sector.
+        CorruptBackendError: A file is corrupt, truncated or missing.
+        BackendIOError: A sector is unreadable, perhaps only for now.
         OSError: Verification failed for another reason, which says nothing about the data.
     """
     for file in live_files(database, pace):

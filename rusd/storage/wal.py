@@ -42,10 +42,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from time import monotonic
-from typing import Final
+from typing import BinaryIO, Final
 
 from rusd.raft.message import Entry, HardState
 from rusd.runtime import syscalls
+from rusd.runtime.files import list_directory
 from rusd.runtime.histogram import DISK_LATENCY_BUCKETS_S, Histogram
 from rusd.storage.datadir import make_directory, sync_directory
 from rusd.storage.errors import CorruptWalError, WalDiskFullError
@@ -186,7 +187,7 @@ class Wal:
         self._is_removal_urgent = False
         self._segments = [
             _Segment(int(path.stem.split("-")[0]), path, int(path.stem.split("-")[1]), 0)
-            for path in sorted(directory.glob("*.log"))
+            for path in list_directory(directory, "*.log")
         ]
         self._spans: list[_Span] = []
         """A sparse index of the synced entries, in ascending order."""
@@ -210,18 +211,14 @@ class Wal:
 
         Do not append to the WAL while iterating. Raises CorruptWalError and OSError.
         """
-        for position, segment in enumerate(self._segments):
-            if segment.last_index <= after:
-                continue
-            replaced_from = min(
-                (later.first_index for later in self._segments[position + 1 :]), default=0
-            )
-            kept: list[Entry] = []
-            for _, records in _read_frames(segment.path, self._bad_frame_handler(position)):
-                _replay_entries(records, kept)
-            for entry in kept:
-                if entry.index > after and (not replaced_from or entry.index < replaced_from):
-                    yield entry
+        spans = self._spans
+        for position, span in enumerate(spans):
+            is_last = position == len(spans) - 1
+            last = self.last_index if is_last else spans[position + 1].first_index - 1
+            if last > after:
+                entries: list[Entry] = []
+                _replay_span(span, entries)
+                yield from [entry for entry in entries if after < entry.index <= last]
 
     def read_committed(self, first: int, last: int) -> list[Entry]:
         """Returns the entries from index `first` to `last`, or the first few MiB of them.
@@ -619,7 +616,7 @@ def read_past_corruption(directory: Path, first: int) -> ReadableWal:
 
 def _intact_frames(directory: Path, errors: list[str]) -> Iterator[list[tuple[int, bytes]] | None]:
     """Yields the records of each intact frame, and None where frames are corrupt or missing."""
-    paths = sorted(directory.glob("*.log"))
+    paths = list_directory(directory, "*.log")
     sequences = [int(path.stem.split("-")[0]) for path in paths]
     for number, path in enumerate(paths):
         if number and sequences[number] != sequences[number - 1] + 1:
@@ -649,7 +646,7 @@ def _intact_frames(directory: Path, errors: list[str]) -> Iterator[list[tuple[in
 
 def is_unused(directory: Path) -> bool:
     """Returns whether a directory has no WAL, or only one that was created and never written to."""
-    paths = list(directory.glob("*.log"))
+    paths = list_directory(directory, "*.log")
     if len(paths) > 1:
         return False
     return all(len(list(_read_frames(path, lambda *_: None))) <= 1 for path in paths)
@@ -662,7 +659,7 @@ def read_intact_frames(directory: Path) -> Iterator[tuple[list[Entry], HardState
     Skips corrupt frames and changes nothing. A frame without a hard state yields an empty one.
     Raises OSError.
     """
-    for path in sorted(directory.glob("*.log")):
+    for path in list_directory(directory, "*.log"):
         data = _read_segment(path)
         offset = data.find(_MAGIC)
         while offset >= 0:
@@ -775,15 +772,31 @@ def _decode_records(data: bytes, offset: int, end: int) -> list[tuple[int, bytes
 
 
 def _read_segment(path: Path) -> bytes:
-    """Returns a segment's bytes, without the preallocated tail that was never written."""
+    """Returns a segment's bytes, without the preallocated tail if that is all zeros.
+
+    Every byte is read, because recovery truncates the tail. Raises OSError.
+    """
     with path.open("rb") as file:
-        fd = file.fileno()
+        size = os.fstat(file.fileno()).st_size
         end = 0
-        with suppress(OSError):  # no data after `end`
-            while True:
-                end = os.lseek(fd, os.lseek(fd, end, os.SEEK_DATA), os.SEEK_HOLE)
-        os.lseek(fd, 0, os.SEEK_SET)
-        return file.read(end)
+        while end + _FRAME_HEADER.size <= size:
+            magic, _, length, _ = _FRAME_HEADER.unpack(_read_exactly(file, end, _FRAME_HEADER.size))
+            if magic != _MAGIC:
+                break
+            end = min(size, end + _FRAME_HEADER.size + length)
+        zeros = bytes(_SPAN_BYTES)
+        for offset in range(end, size, len(zeros)):
+            if not zeros.startswith(_read_exactly(file, offset, min(len(zeros), size - offset))):
+                return _read_exactly(file, 0, size)
+        return _read_exactly(file, 0, end)
+
+
+def _read_exactly(file: BinaryIO, offset: int, size: int) -> bytes:
+    file.seek(offset)
+    data = file.read(size)
+    if len(data) < size:
+        raise OSError(f"a read of {file.name} ended at byte {offset + len(data)}, before its end")
+    return data
 
 
 def _frame_end(data: bytes, offset: int) -> int | None:

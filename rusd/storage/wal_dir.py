@@ -4,6 +4,7 @@ import secrets
 from pathlib import Path
 from typing import Final
 
+from rusd.runtime.files import exists, list_directory
 from rusd.storage.datadir import replace_file, sync_directory, wal_directory
 from rusd.storage.wal import is_unused
 
@@ -25,7 +26,7 @@ def last_wal_directory(data_dir: Path, wal: str) -> Path:
     data_dir = data_dir.resolve()
     is_quarantine = data_dir.name.startswith("aside-")
     path_file = data_dir / _WAL_PATH_FILE
-    if not wal and path_file.exists():
+    if not wal and exists(path_file):
         wal = path_file.read_text(encoding="utf-8").rstrip("\n")
     directory = wal_directory(data_dir, wal)
     # The files of a separate WAL directory are quarantined in a subdirectory of it.
@@ -62,7 +63,7 @@ def is_foreign_wal(data_dir: Path, wal: str) -> bool:
     A WAL without an ID file cannot be checked, and is accepted: it was moved here without that
     file, or a crash interrupted the pairing.
     """
-    if not wal or not any(Path(wal).glob("*.log")):
+    if not wal or not any(list_directory(Path(wal), "*.log")):
         return False
     return _read_id(Path(wal)) not in ("", _read_id(data_dir / "member"))
 

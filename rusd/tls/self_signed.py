@@ -16,6 +16,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from rusd.runtime import syscalls
+from rusd.runtime.files import exists
 from rusd.runtime.log import Logger
 from rusd.tls.config import TlsConfig
 from rusd.tls.errors import TlsError
@@ -43,7 +44,7 @@ def ensure_self_signed(
 
 
 def _is_usable(certificate: Path, key: Path, log: Logger) -> bool:
-    if not (certificate.exists() and key.exists()):
+    if not (exists(certificate) and exists(key)):
         return False
     try:
         check_key_pair(str(certificate), str(key))

@@ -145,7 +145,7 @@ class FuzzTarget:
         replica = member.replica
         services = member.services
         replica.on_failure.append(lambda _: self._all_completed.set())
-        member.keyspace.subscribe_to_corruption(
+        member.keyspace.subscribe_to_read_errors(
             lambda error: self._failures.append(f"corruption: {error}")
         )
         # Other members replay the WAL from its start, so it must not be truncated.

@@ -15,7 +15,7 @@ from contextlib import suppress
 from itertools import combinations
 from typing import Final
 
-from rusd.mvcc.store.backend import CorruptBackendError
+from rusd.mvcc.store.errors import CorruptBackendError
 from tests.sim.members import SimulatedMember
 from tests.sim.runner import Simulation, main
 from tests.sim.safety import serves

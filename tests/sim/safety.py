@@ -13,8 +13,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from rusd.mvcc.store.backend import CorruptBackendError, scan
+from rusd.mvcc.store.backend import scan
 from rusd.mvcc.store.encoding import REVISION_STRUCT
+from rusd.mvcc.store.errors import CorruptBackendError
 from rusd.node.after_entry import AfterEntryPhase
 from rusd.pb.kv_pb2 import Event
 from rusd.server.member import Member

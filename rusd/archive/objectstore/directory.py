@@ -31,6 +31,7 @@ from rusd.archive.objectstore.interface import (
 from rusd.archive.objectstore.location import check_name, is_valid_name
 from rusd.archive.objectstore.streams import CHUNK_BYTES, ChunkReader, ChunkWriter
 from rusd.runtime import syscalls
+from rusd.runtime.files import exists, list_directory
 from rusd.storage.datadir import make_directory
 
 _T = TypeVar("_T")
@@ -147,7 +148,7 @@ class DirectoryStore:
 
     def _open_root(self) -> int:
         # The root is made only once: if it vanishes later, the archive has been lost or unmounted.
-        if self._may_create_root and not self._root.exists():
+        if self._may_create_root and not exists(self._root):
             make_directory(self._root)
         self._may_create_root = False
         try:
@@ -247,7 +248,7 @@ class DirectoryStore:
         `now` must come from the file system's clock, so that a member's wrong clock does not
         matter.
         """
-        for path in self._root.glob(_TEMPORARY_PREFIX + "*"):
+        for path in list_directory(self._root, _TEMPORARY_PREFIX + "*"):
             with suppress(OSError):
                 if path.lstat().st_mtime < now - _STALE_TEMPORARY_FILE_AGE_S:
                     path.unlink()
@@ -315,6 +316,9 @@ def _move_if_absent(temporary: Path, directory: int, leaf: str) -> None:
     # Without hard links (FAT, some SMB and FUSE mounts), this is atomic only where locks work.
     with suppress(OSError):
         fcntl.flock(directory, fcntl.LOCK_EX)
-    if os.access(leaf, os.F_OK, dir_fd=directory):
+    try:
+        os.lstat(leaf, dir_fd=directory)
+    except FileNotFoundError:
+        _rename(temporary, directory, leaf)
+    else:
         raise FileExistsError
-    _rename(temporary, directory, leaf)

@@ -15,6 +15,7 @@ from rusd.cli.table import format_size
 from rusd.client.methods import ALARM, DEFRAGMENT, MOVE_LEADER, STATUS
 from rusd.config.go_literals import parse_int
 from rusd.pb import rpc_pb2 as rpc
+from rusd.runtime.files import is_directory
 from rusd.runtime.syscalls import private_files
 
 
@@ -89,7 +90,7 @@ def _defragment_directory(data: Path) -> None:
     from rusd.storage.engine import Engine
     from rusd.storage.format_version import ensure_format
 
-    if not (data / "member").is_dir():
+    if not is_directory(data / "member"):
         raise CommandError(f"{data} is not the data directory of a member")
     try:
         with ExitStack() as stack:

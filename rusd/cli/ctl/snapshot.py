@@ -188,7 +188,6 @@ def salvage(
     written but is incomplete.
     """
     from rusd.backup.salvage import salvage as write_snapshot
-    from rusd.mvcc.store.backend import CorruptBackendError
 
     if len(args) != 1 or not data_dir:
         raise bad_arguments_error("snapshot salvage requires --data-dir and exactly one argument")
@@ -198,7 +197,7 @@ def salvage(
         report = write_snapshot(
             data, wal_dir, target, progress_bar, include_uncommitted=include_uncommitted
         )
-    except (OSError, CorruptBackendError) as error:
+    except OSError as error:
         raise CommandError(str(error)) from None
     for line in report.corruption:
         click.echo(f"FOUND: {line}")

@@ -47,7 +47,7 @@ def load_values(keyspace: Keyspace, keys: list[bytes]) -> Steps[None]:
                 fetched_bytes = 0
                 time_slice.restart()
         else:
-            with suppress(Exception):
+            with suppress(Exception):  # the request reads the key again, and gets the error
                 state.get(key)
             if time_slice.is_over():
                 yield from time_slice.pause()

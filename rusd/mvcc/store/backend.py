@@ -1,16 +1,21 @@
-"""The RocksDB backend of a keyspace, and read functions that detect corruption.
+"""The RocksDB backend of a keyspace. This module makes all reads, and gives their errors types.
 
-A table is a RocksDB column family; `rows` describes their layout. A read through this module
-returns everything that was written or raises `CorruptBackendError`. It never ends early in silence.
+A table is a RocksDB column family; `rows` describes their layout. A read returns everything that
+was written or raises `BackendError`. rocksdict's own `items`, `keys` and `values` end silently at
+an error, and only the cursor that hit an error reports it (decision 0098).
 """
 
+import errno
+import os
 from collections.abc import Iterator
 from dataclasses import dataclass
-from itertools import chain, compress, count
+from itertools import chain, compress, count, islice
+from operator import itemgetter
 from typing import Any, Final
 
 from rocksdict import (
     ColumnFamily,
+    DbClosedError,
     Rdict,
     RdictIter,
     ReadOptions,
@@ -19,15 +24,13 @@ from rocksdict import (
     WriteOptions,
 )
 
+from rusd.mvcc.store.errors import BackendIOError, CorruptBackendError
+
 LATEST_TABLE = "latest"
 EVENTS_TABLE = "events"
 HISTORY_TABLE = "history"
 KEY_TABLES: Final = (LATEST_TABLE, EVENTS_TABLE, HISTORY_TABLE)
 """The tables that hold keys and their history. Only this package interprets their rows."""
-
-
-class CorruptBackendError(Exception):
-    """The data on disk is corrupt. If RocksDB detected it, the message names the file."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,9 +78,12 @@ class Backend:
     def write(self, batch: WriteBatch) -> None:
         """Writes a batch to RocksDB atomically, bypassing RocksDB's own WAL.
 
-        Changes that a crash loses are applied again from the Raft log.
+        Changes that a crash loses are applied again from the Raft log. Raises `BackendError`.
         """
-        self.state.write(batch, self.no_wal_options)
+        try:
+            self.state.write(batch, self.no_wal_options)
+        except Exception as error:
+            raise translate_error(error) from error
 
 
 def new_batch() -> WriteBatch:
@@ -87,7 +93,7 @@ def new_batch() -> WriteBatch:
 
 
 def get(table: Rdict, key: bytes) -> bytes | None:
-    """Returns the value of a row, or None if it is missing. Raises `CorruptBackendError`."""
+    """Returns the value of a row, or None if it is missing. Raises `BackendError`."""
     try:
         value: bytes | None = table.get(key)
     except Exception as error:
@@ -98,7 +104,7 @@ def get(table: Rdict, key: bytes) -> bytes | None:
 def get_many(table: Rdict, keys: list[bytes]) -> list[bytes | None]:
     """Returns the values of several rows, with None for each missing row.
 
-    For sorted keys this is faster than one `get` per key. Raises `CorruptBackendError`.
+    For sorted keys this is faster than one `get` per key. Raises `BackendError`.
     """
     try:
         found: Any = table.get(keys)  # type: ignore[arg-type]  # the stubs want a list of any keys
@@ -108,18 +114,17 @@ def get_many(table: Rdict, keys: list[bytes]) -> list[bytes | None]:
 
 
 def require_from_snapshot(snapshot: Snapshot, key: bytes) -> bytes:
-    """Returns the value of a row that must exist in a snapshot. Raises `CorruptBackendError`."""
-    try:
-        value: bytes = snapshot[key]
-    except Exception as error:
-        raise translate_error(error) from error
+    """Returns the value of a row that must exist in a snapshot. Raises `BackendError`."""
+    value = get_from_snapshot(snapshot, key)
+    if value is None:
+        raise CorruptBackendError(f"a table lacks the row {key.hex()}")
     return value
 
 
 def get_from_snapshot(snapshot: Snapshot, key: bytes) -> bytes | None:
     """Returns the value of a row in a snapshot, or None if it is missing.
 
-    Raises `CorruptBackendError`.
+    Raises `BackendError`.
     """
     try:
         value: bytes = snapshot[key]
@@ -130,13 +135,27 @@ def get_from_snapshot(snapshot: Snapshot, key: bytes) -> bytes | None:
     return value
 
 
-def translate_error(error: Exception) -> Exception:
-    """Returns a `CorruptBackendError` if `error` is RocksDB's report of corruption, else `error`
-    itself.
+def is_in_memory(table: Rdict, key: bytes) -> bool:
+    """Returns whether `get` would read no file. It is only a hint, and reads no file itself."""
+    found: Any = table.key_may_exist(key, True)  # noqa: FBT003
+    return not found[0] or found[1] is not None
+
+
+def translate_error(error: Exception, prefix: str = "") -> Exception:
+    """Returns the `BackendError` for an error of rocksdict, with `prefix` before its message.
+
+    rocksdict raises a plain `Exception` with RocksDB's status. Any other type, such as MemoryError,
+    is returned unchanged.
     """
-    if isinstance(error, CorruptBackendError) or not str(error).startswith("Corruption"):
+    if type(error) is not Exception and not isinstance(error, DbClosedError):
         return error
-    return CorruptBackendError(str(error))
+    status = str(error)
+    # While it opens a database, RocksDB reports some failed system calls as corruption. Of these,
+    # only a missing file is.
+    has_failed_call = "IO error" in status and os.strerror(errno.ENOENT) not in status
+    if status.startswith("Corruption") and not has_failed_call:
+        return CorruptBackendError(prefix + status)
+    return BackendIOError(prefix + status)
 
 
 def scan(
@@ -144,81 +163,61 @@ def scan(
 ) -> Iterator[tuple[bytes, bytes]]:
     """Iterates over the rows in [start, end) in key order, as of the time of the call.
 
-    Set `fill_cache` if the rows are likely to be read again soon. Raises `CorruptBackendError`.
+    Set `fill_cache` if the rows are likely to be read again soon. Raises `BackendError`.
     """
     options: Any = _bounded_options(end)  # the stubs lack the argument of `fill_cache`
     # Filling the block cache makes a long scan up to an eighth slower, and evicts the blocks of hot
     # keys.
     options.fill_cache(fill_cache)
-    # Despite the snapshot, each iterator sees the table as of that iterator's creation.
-    snapshot = table.snapshot()
-    items: Any = snapshot.items(from_key=start, read_opt=options)
-    # The snapshot is taken here: a generator would take it only at its first step.
-    return _checked_scan(items, start, snapshot.iter, options)
+    # The cursor is created here: a generator would create it only at its first step.
+    return _iterate_forward(_open_cursor(table, options), start, options)
 
 
-def _checked_scan(
-    items: Iterator[tuple[bytes, bytes]], start: bytes, new_cursor: Any, options: ReadOptions
+def _open_cursor(table: Rdict, options: ReadOptions | None = None) -> RdictIter:
+    try:
+        return table.iter(options)
+    except Exception as error:
+        raise translate_error(error) from error
+
+
+def _iterate_forward(
+    cursor: RdictIter, start: bytes, _options: ReadOptions
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Yields the rows of a RocksDB scan, then raises `CorruptBackendError` if the scan ended early
-    at an unreadable block.
-
-    rocksdict's iterators do not report such errors. They also point into the upper bound stored in
-    `options`, so this generator keeps `options` alive.
-    """
-    last: tuple[bytes, bytes] | None = None
-    for last in items:
-        yield last
-    cursor = new_cursor(options)
-    cursor.seek(start if last is None else last[0])
-    if last is not None and cursor.valid():
-        cursor.next()
+    """The cursor points into the upper bound in its `_options`, which this keeps alive."""
+    cursor.seek(start)
+    read_key: Any = cursor.key
+    read_value: Any = cursor.value
+    advance: Any = cursor.next
+    while (key := read_key()) is not None:
+        yield key, read_value()
+        advance()
     _raise_if_cursor_failed(cursor)
 
 
 def _raise_if_cursor_failed(cursor: RdictIter) -> None:
-    """Raises `CorruptBackendError` if a cursor is invalid because of corruption."""
-    if not cursor.valid():
-        try:
-            cursor.status()
-        except Exception as error:
-            raise translate_error(error) from error
+    """Raises `BackendError` if a cursor has stopped at an error."""
+    try:
+        cursor.status()
+    except Exception as error:
+        raise translate_error(error) from error
 
 
 def scan_prefix(table: Rdict, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Iterates in key order over the rows whose key starts with `prefix`, which must end in a
     slash.
 
-    Raises `CorruptBackendError`.
+    Raises `BackendError`.
     """
     return scan(table, prefix, prefix[:-1] + b"0")
-
-
-def scan_without_snapshot(table: Rdict, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """Iterates over the rows in [start, end) without taking a snapshot.
-
-    Meant for frequent short reads: it is slower per row than `scan`, but releasing a snapshot makes
-    RocksDB rewrite files. Raises `CorruptBackendError`.
-    """
-    cursor = table.iter()
-    cursor.seek(start)
-    return _iterate_forward(cursor, end)
-
-
-def _iterate_forward(cursor: RdictIter, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-    while cursor.valid() and (key := cursor.key()) < end:
-        yield key, cursor.value()
-        cursor.next()
-    _raise_if_cursor_failed(cursor)
 
 
 def scan_reverse(table: Rdict, start: bytes, last: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Iterates over the rows in [start, last] in descending key order, as of the time of the call.
 
-    Raises `CorruptBackendError`.
+    Raises `BackendError`.
     """
     # No bound is set: given a lower bound, rocksdict 0.3.29 sets the upper bound instead.
-    cursor = table.iter()
+    cursor = _open_cursor(table)
     cursor.seek_for_prev(last)
     return _iterate_backward(cursor, start)
 
@@ -232,12 +231,12 @@ def _iterate_backward(cursor: RdictIter, start: bytes) -> Iterator[tuple[bytes, 
 
 class Cursor:
     """A position in the rows [start, end) of a table, as of its creation. It begins at the first.
-    Its methods raise `CorruptBackendError`.
+    Its methods raise `BackendError`.
     """
 
     def __init__(self, table: Rdict, start: bytes, end: bytes | None) -> None:
         self._options = _bounded_options(end)  # rocksdict's iterator points into them
-        self._cursor = table.iter(self._options)
+        self._cursor = _open_cursor(table, self._options)
         self._cursor.seek(start)
         self._key: Any = self._cursor.key
         self._value: Any = self._cursor.value
@@ -255,7 +254,7 @@ class Cursor:
         return value
 
     def value_or_none(self) -> bytes | None:
-        """Returns None if there is no current row. Then `key` checks for corruption."""
+        """Returns None if there is no current row. Then `key` checks for an error."""
         value: bytes | None = self._value()
         return value
 
@@ -293,40 +292,40 @@ class Cursor:
 
 
 def scan_values(
-    table: Rdict, start: bytes, end: bytes | None, expected_count: int
+    table: Rdict, start: bytes, end: bytes | None, row_count: int | None
 ) -> Iterator[bytes]:
     """Iterates over the values in [start, end), as of the time of the call.
 
-    Raises `CorruptBackendError` if there are fewer than `expected_count`.
+    `row_count` is the number of rows, or None if it is not known. Raises `BackendError`, also if
+    there are fewer.
     """
+    rows = scan(table, start, end, fill_cache=True)
+    if row_count is None:
+        return map(itemgetter(1), rows)
+    # `values` takes a quarter less time than a cursor. It hides errors, but the count reveals them,
+    # and counting with itertools is free.
     options = _bounded_options(end)
-    found = table.values(from_key=start, read_opt=options)
     counter = count(1)
-    # Counting with itertools is free, unlike running Python code for each value.
-    return chain(
-        compress(found, counter), _check_row_count(counter, expected_count, table, start, options)
-    )
+    values = compress(table.values(from_key=start, read_opt=options), counter)
+    return chain(values, _remaining_values(rows, counter, row_count, options))
 
 
-def _check_row_count(
-    counter: "count[int]", expected_count: int, table: Rdict, start: bytes, options: ReadOptions
+def _remaining_values(
+    rows: Iterator[tuple[bytes, bytes]],
+    counter: "count[int]",
+    row_count: int,
+    _options: ReadOptions,
 ) -> Iterator[bytes]:
-    """Raises `CorruptBackendError` if a finished scan returned fewer than `expected_count` values.
-
-    This generator yields nothing, and is chained after the scan. It also keeps `options` alive,
-    because rocksdict's iterator points into them.
+    """Continues a scan that has ended early from `rows`, which see the same state. It keeps that
+    scan's `_options` alive.
     """
-    actual_count = next(counter) - 1
-    if actual_count < expected_count:
-        cursor = table.iter(options)
-        cursor.seek(start)
-        while cursor.valid():
-            cursor.next()
-        _raise_if_cursor_failed(cursor)
-        raise CorruptBackendError(
-            f"a table has only {actual_count} rows for {expected_count} indexed keys"
-        )
-    yield from ()
+    found = next(counter) - 1
+    if found < row_count:
+        for _, value in islice(rows, found, None):
+            found += 1
+            yield value
+    if found < row_count:
+        raise CorruptBackendError(f"a table has only {found} rows for {row_count} indexed keys")
 
 
 def _bounded_options(end: bytes | None) -> ReadOptions:

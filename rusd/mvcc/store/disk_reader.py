@@ -10,11 +10,12 @@ from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from rocksdict import Rdict, Snapshot
 
-from rusd.mvcc.store.backend import get, get_many, require_from_snapshot
+from rusd.mvcc.store.backend import get, get_many, is_in_memory, require_from_snapshot
+from rusd.mvcc.store.errors import BackendError
 from rusd.runtime.steps import Steps
 
 READ_THREADS: Final = 16
@@ -88,14 +89,14 @@ class DiskReader:
             self._slow_until = self.now() + min(duration_s * _SLOW_PERIOD_RATIO, _MAX_SLOW_PERIOD_S)
 
     def get(self, table: Rdict, row: bytes) -> bytes | None:
-        """Reads a row now, and returns None if it is missing. Raises `CorruptBackendError`."""
+        """Reads a row now, and returns None if it is missing. Raises `BackendError`."""
         started_at = self._begin()
         value = get(table, row)
         self._record(started_at)
         return value
 
     def require(self, snapshot: Snapshot, row: bytes) -> bytes:
-        """Reads a row that must exist in a snapshot. Raises `CorruptBackendError`."""
+        """Reads a row that must exist in a snapshot. Raises `BackendError`."""
         started_at = self._begin()
         value = require_from_snapshot(snapshot, row)
         self._record(started_at)
@@ -110,7 +111,7 @@ class DiskReader:
         """
         threads = self._threads
         if values is None:
-            rows = [row for row in rows if not _is_in_memory(table, row)]
+            rows = [row for row in rows if not is_in_memory(table, row)]
         if threads is None or not rows:
             return
         rows = sorted(set(rows))  # neighbours often share a block
@@ -141,15 +142,9 @@ def _call_when_done(job: "Future[None]", resume: Callable[[], None]) -> None:
     job.add_done_callback(lambda _: loop.is_closed() or loop.call_soon_threadsafe(resume))
 
 
-def _is_in_memory(table: Rdict, row: bytes) -> bool:
-    # which reads no file
-    found: Any = table.key_may_exist(row, True)  # noqa: FBT003
-    return not found[0] or found[1] is not None
-
-
 def _read_rows(table: Rdict, rows: list[bytes], values: dict[bytes, bytes] | None) -> None:
     for row in rows:
-        with suppress(Exception):  # corrupt, or closed since a snapshot replaced the backend
+        with suppress(BackendError):  # the request reads the row again
             value = get_many(table, [row])[0]  # rocksdict's only read that releases the GIL
             if value is not None and values is not None:
                 values[row] = value

@@ -1,6 +1,18 @@
 """Errors raised by keyspace requests. `rusd.api.errors` maps each to a gRPC code and message."""
 
 
+class BackendError(OSError):
+    """Base class for failures of this member's database."""
+
+
+class CorruptBackendError(BackendError):
+    """The stored data was read, and is wrong. RocksDB's own message names the file."""
+
+
+class BackendIOError(BackendError):
+    """A system call failed, or the database is closed. That says nothing about the stored data."""
+
+
 class KeyspaceError(Exception):
     """Base class for requests that the keyspace rejects without changing anything."""
 

@@ -1,6 +1,6 @@
 """Reads a keyspace's history for other packages, in forms that do not depend on how it is stored.
 
-Each iterator sees the backend as of the call that returns it, and raises `CorruptBackendError`.
+Each iterator sees the backend as of the call that returns it, and raises `BackendError`.
 """
 
 from collections.abc import Iterator

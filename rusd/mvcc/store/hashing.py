@@ -54,7 +54,7 @@ def hash_keys(keyspace: Keyspace, revision: int) -> Steps[HashResult]:
     # These see the backend as of now, regardless of later writes and physical compaction.
     events = Cursor(backend.events, REVISION_STRUCT.pack(revision + 1, 0), None)
     if revision == keyspace.revision:
-        key_count = 0 if keyspace.has_unwritten_changes else keyspace.key_count
+        key_count = None if keyspace.has_unwritten_changes else keyspace.key_count
         batches = _value_batches(scan_values(backend.latest, b"", None, key_count))
     else:
         snapshot = backend.events.snapshot()

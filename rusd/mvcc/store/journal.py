@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 import google_crc32c
 from rocksdict import Rdict, WriteBatch
 
-from rusd.mvcc.store.backend import get, scan_without_snapshot
+from rusd.mvcc.store.backend import get, scan
 from rusd.mvcc.store.encoding import U64
 from rusd.mvcc.store.metadata import COMPACTED_ROW
 from rusd.mvcc.store.prefix_quotas import QUOTA_ROW_PREFIX
@@ -127,7 +127,7 @@ def mark_at(state: Rdict, index: int) -> JournalMark | None:
     """Returns the revision and checksum that the journal recorded at the end of log entry `index`,
     or None if it has no such record.
 
-    Raises `CorruptBackendError`.
+    Raises `BackendError`.
     """
     row = get(state, _entry_key_prefix(index) + _MARK_SUFFIX)
     if row is None:
@@ -140,11 +140,11 @@ def read_journal(state: Rdict, after: int, last: int) -> Iterator[JournalMark | 
     """Iterates in log order over the journal records of the log entries with `after` < index <=
     `last`.
 
-    Later writes are not seen. The iterator raises `CorruptBackendError` if a row is unreadable.
+    Later writes are not seen. The iterator raises `BackendError` if a row is unreadable.
     """
     return map(
         _decode_record,
-        scan_without_snapshot(state, _entry_key_prefix(after + 1), _entry_key_prefix(last + 1)),
+        scan(state, _entry_key_prefix(after + 1), _entry_key_prefix(last + 1)),
     )
 
 

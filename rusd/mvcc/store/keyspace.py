@@ -14,7 +14,7 @@ from typing import Final, Protocol
 from rocksdict import WriteBatch
 
 from rusd.mvcc.store import tombstone_blocks
-from rusd.mvcc.store.backend import Backend, CorruptBackendError
+from rusd.mvcc.store.backend import Backend
 from rusd.mvcc.store.bulk_delete import (
     BulkDelete,
     discard_staged_tombstones,
@@ -36,7 +36,7 @@ from rusd.mvcc.store.encoding import (
     u64_at,
     varint,
 )
-from rusd.mvcc.store.errors import CompactedError, FutureRevisionError
+from rusd.mvcc.store.errors import BackendError, CompactedError, FutureRevisionError
 from rusd.mvcc.store.events import read_bulk_delete
 from rusd.mvcc.store.journal import Journal, delete_journal
 from rusd.mvcc.store.key_index import key_cost, total_key_cost
@@ -174,7 +174,7 @@ class Keyspace:
         self.responses = ResponseBudget(memory.max_share_bytes)
         self._entry_copied_bytes = 0
         """The sum of `PendingWrites.copied_bytes` over the current log entry's written batches."""
-        self._corruption_listeners: list[Callable[[CorruptBackendError], None]] = []
+        self._read_error_listeners: list[Callable[[BackendError], None]] = []
         self.undelivered_txns: list[TxnChanges] = []
         """Transactions not yet passed to the watchers. Collected only while `has_watchers`."""
         self.has_watchers = False
@@ -187,15 +187,13 @@ class Keyspace:
         unless the cluster has a backup archive.
         """
 
-    def subscribe_to_corruption(self, listener: Callable[[CorruptBackendError], None]) -> None:
-        """Registers `listener` to be called with the error whenever a read reports that the backend
-        is corrupt.
-        """
-        self._corruption_listeners.append(listener)
+    def subscribe_to_read_errors(self, listener: Callable[[BackendError], None]) -> None:
+        """Registers `listener` to be called with the error of each failed read."""
+        self._read_error_listeners.append(listener)
 
-    def report_corruption(self, error: CorruptBackendError) -> None:
-        """Reports to the listeners that a read has failed because the backend is corrupt."""
-        for listener in self._corruption_listeners:
+    def report_read_error(self, error: BackendError) -> None:
+        """Reports to the listeners that a read of the backend has failed."""
+        for listener in self._read_error_listeners:
             listener(error)
 
     def start_capture(self, change_capture: ChangeCapture) -> None:
@@ -305,7 +303,7 @@ class Keyspace:
 
     def get(self, key: bytes) -> bytes | None:
         """Returns a key's encoded KeyValue, or None if it is not live. Raises
-        `CorruptBackendError`.
+        `BackendError`.
         """
         return self.state.get(key)
 

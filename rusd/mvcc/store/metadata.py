@@ -5,6 +5,7 @@ from typing import Final, NamedTuple
 
 from rocksdict import Rdict
 
+from rusd.mvcc.store.backend import get
 from rusd.mvcc.store.encoding import U64
 
 CONSISTENT_INDEX_STRUCT: Final = Struct(">QQQ")
@@ -69,7 +70,7 @@ class StoreMetadata(NamedTuple):
 def read_store_metadata(state: Rdict) -> StoreMetadata:
     """Reads a keyspace's metadata from its state table."""
     revision, compacted, physically_compacted = (
-        U64.unpack(row)[0] if (row := state.get(name)) else default
+        U64.unpack(row)[0] if (row := get(state, name)) else default
         for name, default in (
             (REVISION_ROW, 1),
             (COMPACTED_ROW, NEVER_COMPACTED),
@@ -84,7 +85,7 @@ def read_durable_log_position(state: Rdict) -> DurableLogPosition | None:
 
     Returns None if every applied entry was fsynced.
     """
-    row: bytes | None = state.get(DURABLE_LOG_POSITION_ROW)
+    row = get(state, DURABLE_LOG_POSITION_ROW)
     return (
         None if row is None else DurableLogPosition._make(DURABLE_LOG_POSITION_STRUCT.unpack(row))
     )
@@ -92,7 +93,7 @@ def read_durable_log_position(state: Rdict) -> DurableLogPosition | None:
 
 def read_consistent_index(state: Rdict) -> ConsistentIndex:
     """Reads the consistent index from a state table."""
-    row: bytes | None = state.get(CONSISTENT_INDEX_ROW)
+    row = get(state, CONSISTENT_INDEX_ROW)
     return (
         ConsistentIndex()
         if row is None

@@ -151,7 +151,7 @@ class CurrentView(ReadView):
         backend = keyspace_state.backend
         # Pending puts are in the count but not in the backend yet, so the number of rows cannot be
         # checked while there are any.
-        number = 0 if keyspace_state.pending.changed_keys else self.count
+        number = None if keyspace_state.pending.changed_keys else self.count
         start, end = self._live_bounds()
         latest = scan_values(backend.latest, start, end, number)
         if not keyspace_state.has_large_values:

@@ -11,9 +11,10 @@ from typing import Final, NamedTuple, cast
 from rocksdict import ColumnFamily
 
 from rusd.mvcc.store import tombstone_blocks
-from rusd.mvcc.store.backend import Backend, CorruptBackendError, get, new_batch, scan
+from rusd.mvcc.store.backend import Backend, get, new_batch, scan
 from rusd.mvcc.store.disk_reader import DiskReader
 from rusd.mvcc.store.encoding import varint
+from rusd.mvcc.store.errors import CorruptBackendError
 from rusd.mvcc.store.key_index import KeyIndex, total_key_cost
 from rusd.mvcc.store.metadata import read_durable_log_position, read_store_metadata
 from rusd.mvcc.store.prefix_quotas import PrefixQuotaTable
@@ -212,7 +213,7 @@ class KeyspaceState:
 
     def get(self, key: bytes) -> bytes | None:
         """Returns a key's encoded KeyValue, or None if it is not live. Raises
-        `CorruptBackendError`.
+        `BackendError`.
         """
         encoded_kv = self.get_cached(key)
         if encoded_kv is None and (meta := self.index.get(key)) is not None:

@@ -25,7 +25,7 @@ from typing import Final, Protocol
 
 from rocksdict import DbClosedError
 
-from rusd.mvcc.store.backend import CorruptBackendError
+from rusd.mvcc.store.errors import CorruptBackendError
 from rusd.mvcc.store.keyspace import (
     DISCARDED_CHANGES,
     Keyspace,
@@ -685,7 +685,7 @@ class WatchHub:
                     self._requeue(pending.popleft())
         except CorruptBackendError as error:
             watcher = pending.popleft()
-            keyspace.report_corruption(error)
+            keyspace.report_read_error(error)
             self._cancel(watcher, partial(sink.on_corruption, watcher))
         for watcher in pending:
             self._requeue(watcher)

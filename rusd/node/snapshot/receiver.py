@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from rusd.mvcc.store.backend import CorruptBackendError
+from rusd.mvcc.store.errors import CorruptBackendError
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.node.environment import REAL_ENVIRONMENT, Environment
 from rusd.node.snapshot import protocol
@@ -216,7 +216,7 @@ class SnapshotReceiver:
         except asyncio.CancelledError:
             preparing.add_done_callback(partial(self._discard_when_prepared, staging.directory))
             raise
-        except Exception as error:  # rocksdict has no exception class of its own for corrupt data
+        except Exception as error:  # whatever the cause, the sender must get a response
             # A reference to the error keeps its frames, and with them the database open.
             del preparing
             if not self._stopped:

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 from zlib import crc32
 
-from rusd.mvcc.store.backend import CorruptBackendError
+from rusd.mvcc.store.errors import CorruptBackendError
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.mvcc.store.metadata import read_consistent_index
 from rusd.node.environment import REAL_ENVIRONMENT, Environment
@@ -219,7 +219,7 @@ class SnapshotSender:
                         membership = Membership.load(state)
                         epochs = load_epochs(state)
                         prune_checkpoint(path, state)
-                except Exception as error:  # rocksdict has no error classes
+                except OSError as error:
                     raise _checkpoint_error(path, str(error)) from None
                 files = sorted(
                     protocol.FileInfo(file.name, file.stat().st_size)

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 from zlib import crc32
 
-from rusd.mvcc.store.backend import new_batch, scan_prefix
+from rusd.mvcc.store.backend import get, new_batch, scan_prefix
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.mvcc.store.metadata import DURABLE_LOG_POSITION_ROW, ConsistentIndex
 from rusd.node.environment import REAL_ENVIRONMENT, Environment
@@ -184,7 +184,7 @@ class StagingDir:
         This must happen before the installation, so that an older version never opens the newer
         data.
         """
-        level = FeatureLevel(engine.tables.state.get(FeatureLevel.ROW)).number
+        level = FeatureLevel(get(engine.tables.state, FeatureLevel.ROW)).number
         if level > self._max_feature_level:
             raise SnapshotError(f"its feature level {level} needs {release_for_level(level)}")
         upgrade_format(self.directory.parent.parent, level)
@@ -210,9 +210,6 @@ class StagedKeyspace:
     def close(self) -> None:
         """Closes the database and frees its memory. Blocks, so call it on a worker thread."""
         self.keyspace.free_index()
-        with suppress(OSError):
-            # Flush first, because closing would flush the memtables while holding the GIL.
-            self.engine.flush()
         with suppress(Exception):  # if a compaction is running, it closes afterwards
             self.engine.close()
         del self.engine, self.keyspace, self.lessor

@@ -13,7 +13,7 @@ from rusd.config import load
 from rusd.config.url import parse_urls
 from rusd.maintenance import member_checks
 from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
-from rusd.mvcc.store.backend import CorruptBackendError
+from rusd.mvcc.store.errors import CorruptBackendError
 from rusd.pb.rpc_pb2 import CompactionRequest, Member, PutRequest
 from tests.support.inprocess_member import RunningMember, running
 
@@ -76,7 +76,7 @@ async def test_quarantine_check_names_directories_in_data_and_wal_dir(tmp_path: 
 
 async def test_checksum_check_reports_a_failed_read(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
-        member.keyspace.report_corruption(CorruptBackendError("block checksum mismatch"))
+        member.keyspace.report_read_error(CorruptBackendError("block checksum mismatch"))
         (finding,) = findings(member, DoctorCheck.CHECKSUMS)
         assert finding.severity is Severity.CRITICAL
 

@@ -9,7 +9,8 @@ from itertools import count
 from pathlib import Path
 
 from rusd.maintenance.scrub import Scrubber
-from rusd.mvcc.store.backend import EVENTS_TABLE, CorruptBackendError
+from rusd.mvcc.store.backend import EVENTS_TABLE
+from rusd.mvcc.store.errors import CorruptBackendError
 from rusd.node.environment import REAL_ENVIRONMENT, Environment
 from rusd.node.error_reporter import CorruptionReporter
 from rusd.raft.message import Message, MessageKind

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from rusd.membership import repair
-from rusd.mvcc.store.backend import CorruptBackendError
+from rusd.mvcc.store.errors import CorruptBackendError
 from rusd.pb import membership_pb2 as pb
 from rusd.peers.protocol import PeerMethod
 from tests.support.inprocess_cluster import Trio, running_trio, stop_member

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from rusd.mvcc.store.backend import CorruptBackendError
+from rusd.mvcc.store.errors import CorruptBackendError
 from rusd.node.error_reporter import (
     CORRUPTION_ADVICE,
     DISK_FULL_ADVICE,

@@ -11,9 +11,9 @@ import pytest
 
 from rusd.mvcc.execution import ranges, txn, txn_executor
 from rusd.mvcc.execution.ranges import read_range
-from rusd.mvcc.store.backend import CorruptBackendError
 from rusd.mvcc.store.errors import (
     CompactedError,
+    CorruptBackendError,
     FutureRevisionError,
     ResponseDroppedError,
     ResponseTooLargeError,

@@ -9,7 +9,8 @@ from random import Random
 import pytest
 
 from rusd.backup.writer import export
-from rusd.mvcc.store.backend import CorruptBackendError, new_batch
+from rusd.mvcc.store.backend import new_batch
+from rusd.mvcc.store.errors import CorruptBackendError
 from rusd.statemachine.membership import CLUSTER_ROW
 from rusd.storage.engine import Engine, open_state_table
 from rusd.storage.manifest import live_files

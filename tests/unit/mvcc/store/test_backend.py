@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 from rocksdict import Options, Rdict
 
-from rusd.mvcc.store.backend import CorruptBackendError, get, scan, scan_values
+from rusd.mvcc.store.backend import get, scan, scan_values
+from rusd.mvcc.store.errors import CorruptBackendError
 
 FIRST_SCAN_SCRIPT = """
 import sys

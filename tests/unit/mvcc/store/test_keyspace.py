@@ -13,10 +13,10 @@ from rusd.mvcc.execution import ranges, txn_executor
 from rusd.mvcc.execution.ranges import read_range
 from rusd.mvcc.store import hashing, historical_view, key_history, key_usage, read_view
 from rusd.mvcc.store import state as state_module
-from rusd.mvcc.store.backend import CorruptBackendError, scan_values
+from rusd.mvcc.store.backend import scan_values
 from rusd.mvcc.store.bulk_delete import stage_tombstones
 from rusd.mvcc.store.compaction import compact_physically
-from rusd.mvcc.store.errors import KeyspaceError
+from rusd.mvcc.store.errors import CorruptBackendError, KeyspaceError
 from rusd.mvcc.store.rows import KEY_META_BYTES
 from rusd.pb.rpc_pb2 import (
     Compare,
