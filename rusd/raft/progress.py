@@ -87,6 +87,8 @@ class Progress:
     """The index up to which the follower has fsynced the leader's log. Only this index counts
     towards commitment. It never decreases, except in `reset_match`.
     """
+    received: int = 0
+    """The index at which `record_received` ended probing. It is 0 unless the state is REPLICATE."""
     state: ProgressState = ProgressState.PROBE
     commit: int = 0
     """The highest commit index that the follower has acknowledged, and therefore knows of."""
@@ -144,10 +146,10 @@ class Progress:
             self.inflights.add(last, size)
 
     def become_probe(self) -> None:
-        """Switches to PROBE, resuming after `match` or the sent snapshot: later entries may be
-        lost.
+        """Switches to PROBE, resuming after `match`, `received` or the sent snapshot: later
+        entries may be lost. `match` is 0 for a follower that has fsynced nothing in this term.
         """
-        after = max(self.match, self.pending_snapshot)
+        after = max(self.match, self.received, self.pending_snapshot)
         self._reset_state(ProgressState.PROBE)
         self.next = after + 1
 
@@ -165,7 +167,7 @@ class Progress:
     def _reset_state(self, state: ProgressState) -> None:
         self.state = state
         self.probe_sent = self.needs_empty_append = self.has_lost_entries = False
-        self.pending_snapshot = 0
+        self.pending_snapshot = self.received = 0
         self.is_opening_snapshot = False
         self.inflights.clear()
         self.unapplied.clear()
@@ -190,6 +192,7 @@ class Progress:
         """
         if self.state is ProgressState.PROBE and 0 < index >= self.next - 1:
             self._reset_state(ProgressState.REPLICATE)
+            self.received = index
             self.next = index + 1
 
     def reset_match(self) -> None:
