@@ -94,6 +94,8 @@ def recover(
             raise
         log.warn("continuing without the WAL; the latest writes may be lost", error=error)
         _discard_wal(wal, keyspace, engine)
+    # If their entry is lost, they would join the next revision. If not, it stages them again.
+    keyspace.discard_staged_deletes()
     _restore_applied_term(wal, keyspace.consistent_index.term)
     applier = Applier(keyspace, lessor, membership, InternalErrorReporter(log, now).report)
     if force_new_cluster:

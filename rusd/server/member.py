@@ -103,6 +103,7 @@ class Member:
             reject_interrupted_restore(data_dir)
             ensure_format(data_dir, environment.max_feature_level)
             restrict_permissions(data_dir, log)
+            quarantine.finish_interrupted_quarantine(data_dir, config.wal_dir)
             forced_marker = data_dir / _FORCED_MARKER_FILE
             resolution = read_pending_resolution(data_dir, environment.time())
             force = resolution.force_new_cluster or (

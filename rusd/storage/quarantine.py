@@ -17,11 +17,13 @@ from rusd.raft.message import Divergence
 from rusd.runtime.files import exists, list_directory
 from rusd.storage.datadir import (
     KEYSPACE_DIR_PREFIX,
+    has_database_directory,
+    make_directory,
     replace_file,
     set_current_database,
     sync_directory,
 )
-from rusd.storage.wal_dir import WAL_ID_FILE
+from rusd.storage.wal_dir import WAL_ID_FILE, read_wal_id
 
 IDENTITY_FILE: Final = "IDENTITY"
 """The name of the file that records the member's identity outside the database, in case the
@@ -71,28 +73,46 @@ def move_to_quarantine(data_dir: Path, wal: str, now: float) -> Path:
     quarantine_dir.mkdir(0o700)
     if exists(data_dir / "member"):
         (data_dir / "member").rename(quarantine_dir / "member")
-    if segments := separate_wal_segments(wal):
-        (Path(wal) / quarantine_dir.name).mkdir(0o700, exist_ok=True)
-        for path in (
-            *segments,
-            *list_directory(Path(wal), IDENTITY_FILE),
-            *list_directory(Path(wal), WAL_ID_FILE),
-        ):
-            path.rename(path.parent / quarantine_dir.name / path.name)
-        sync_directory(Path(wal))
     sync_directory(quarantine_dir)
     sync_directory(data_dir)
+    if separate_wal_segments(wal):
+        _move_separate_wal(Path(wal), quarantine_dir.name)
     # RocksDB identifies open databases by path, and an object in this process may still hold the
     # old one open. So the new database gets a path that was never used.
     keyspace = data_dir / "member" / f"{KEYSPACE_DIR_PREFIX}-{quarantine_dir.name}"
-    keyspace.mkdir(0o700, parents=True, exist_ok=True)
+    make_directory(keyspace)
     set_current_database(keyspace)
     return quarantine_dir
 
 
+def finish_interrupted_quarantine(data_dir: Path, wal: str) -> None:
+    """Moves the rest of the WAL in --wal-dir (`wal`) to quarantine, if its database is already
+    there. Raises OSError.
+    """
+    if wal and not has_database_directory(data_dir / "member"):
+        wal_id = read_wal_id(Path(wal))
+        for quarantine_dir in _quarantine_dirs(data_dir):
+            if wal_id and read_wal_id(quarantine_dir / "member") == wal_id:
+                _move_separate_wal(Path(wal), quarantine_dir.name)
+
+
+def _move_separate_wal(wal: Path, name: str) -> None:
+    make_directory(wal / name)
+    # The ID goes last, because it tells `finish_interrupted_quarantine` whose the other files are.
+    for pattern in ("*.log", IDENTITY_FILE, WAL_ID_FILE):
+        for path in list_directory(wal, pattern):
+            path.rename(wal / name / path.name)
+        sync_directory(wal / name)
+        sync_directory(wal)
+
+
+def _quarantine_dirs(data_dir: Path) -> list[Path]:
+    return list_directory(data_dir, f"{_QUARANTINE_PREFIX}*")
+
+
 def has_quarantined_data(data_dir: Path) -> bool:
     """Returns whether the data directory contains a quarantine directory."""
-    return any(list_directory(data_dir, f"{_QUARANTINE_PREFIX}*"))
+    return bool(_quarantine_dirs(data_dir))
 
 
 def blocking_quarantine_dir(data_dir: Path, now: float) -> Path | None:
@@ -103,7 +123,8 @@ def blocking_quarantine_dir(data_dir: Path, now: float) -> Path | None:
     directory if there are three or more. This way, a disk that keeps corrupting data gets noticed
     and does not fill up with copies. `now` is a Unix time in seconds.
     """
-    quarantine_dirs = list_directory(data_dir, f"{_QUARANTINE_PREFIX}*")
+    # An empty one is from a crash before anything was moved.
+    quarantine_dirs = [each for each in _quarantine_dirs(data_dir) if list_directory(each)]
     yesterday = time.strftime(
         _QUARANTINE_NAME_FORMAT, time.gmtime(now - _MIN_QUARANTINE_INTERVAL_S)
     )

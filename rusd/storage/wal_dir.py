@@ -65,7 +65,7 @@ def is_foreign_wal(data_dir: Path, wal: str) -> bool:
     """
     if not wal or not any(list_directory(Path(wal), "*.log")):
         return False
-    return _read_id(Path(wal)) not in ("", _read_id(data_dir / "member"))
+    return read_wal_id(Path(wal)) not in ("", read_wal_id(data_dir / "member"))
 
 
 def pair_wal_with_database(data_dir: Path, wal: str) -> None:
@@ -74,7 +74,7 @@ def pair_wal_with_database(data_dir: Path, wal: str) -> None:
 
     Does nothing if the flag is not set or the IDs already match. Raises OSError.
     """
-    if not wal or _read_id(data_dir / "member") == _read_id(Path(wal)) != "":
+    if not wal or read_wal_id(data_dir / "member") == read_wal_id(Path(wal)) != "":
         return
     # A new WAL gets a new ID, so that the WAL it replaced is rejected if it reappears. The order of
     # the steps ensures that a crash leaves no mismatch.
@@ -85,7 +85,8 @@ def pair_wal_with_database(data_dir: Path, wal: str) -> None:
         replace_file(directory / WAL_ID_FILE, text)
 
 
-def _read_id(directory: Path) -> str:
+def read_wal_id(directory: Path) -> str:
+    """Returns the ID that pairs a WAL directory with a `member` directory, or ""."""
     try:
         return (directory / WAL_ID_FILE).read_text(encoding="ascii", errors="replace").strip()
     except FileNotFoundError:

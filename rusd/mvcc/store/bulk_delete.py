@@ -2,8 +2,8 @@
 
 The delete's events are staged first: they are written as tombstone blocks at the next revision,
 where they are invisible because no reader goes beyond the keyspace's revision. Then all keys are
-removed from memory and from the latest table in one step. A member that crashes in between applies
-the same request again after its restart, and writes the same blocks.
+removed from memory and from the latest table in one step. A member that crashes in between discards
+the blocks at its restart, and applies the request again.
 """
 
 from collections import deque
@@ -146,7 +146,7 @@ def stage_tombstones(
 
 
 def discard_staged_tombstones(keyspace_state: KeyspaceState) -> None:
-    """Removes the tombstones that a failed bulk delete has written ahead of the current
+    """Removes the tombstones that an unfinished bulk delete has written ahead of the current
     revision.
     """
     backend = keyspace_state.backend

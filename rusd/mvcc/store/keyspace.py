@@ -495,7 +495,7 @@ class Keyspace:
         return (yield from stage_tombstones(self.state, ordered, 0))
 
     def discard_staged_deletes(self) -> None:
-        """Removes what a failed request has prepared for `bulk_delete`."""
+        """Removes what a failed or interrupted request has prepared for `bulk_delete`."""
         discard_staged_tombstones(self.state)
 
     def bulk_delete(self, deletion: BulkDelete) -> None:
