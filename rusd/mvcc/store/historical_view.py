@@ -138,7 +138,7 @@ def open_historical_view(
     if end == start + b"\0" and (meta := keyspace.state.index.get(start)) is not None:
         if meta[:8] <= U64.pack(revision):
             return CurrentView(keyspace, start, end)
-        if meta[12:20] <= U64.pack(revision):
+        if meta[12:20] <= U64.pack(revision) and revision >= keyspace.state.imported_revision:
             return HistoricalView(keyspace, end, revision, KnownCount(start, 1, start), [])
     state = keyspace.state
     gaps: list[_Gap] = []
@@ -166,7 +166,10 @@ def _count_at(
     """
     if start == end:
         return KnownCount(start, 0, start)
-    by_keys = _count_by_keys(keyspace, start, end, revision, gaps)
+    if revision < keyspace.state.imported_revision:
+        by_keys = _count_by_versions(keyspace, start, end, revision)
+    else:
+        by_keys = _count_by_keys(keyspace, start, end, revision, gaps)
     by_events = _count_by_later_events(keyspace, start, end, revision)
     time_slice = TimeSlice(keyspace.now)
     keys_lead = 7 * 4 * _EVENT_COST  # the first four events are free
@@ -216,6 +219,17 @@ def _count_by_keys(
         yield len(live)
 
 
+def _count_by_versions(
+    keyspace: Keyspace, start: bytes, end: bytes | None, revision: int
+) -> _Counting:
+    """Counts what a read returns, for a history in which a create revision proves nothing."""
+    count = 0
+    for _, row in versions_at(keyspace, start, end, revision, keyspace.backend.events.snapshot()):
+        count += row is not None
+        yield _DELETED_KEY_COST * (_ROWS_PER_CHECK if row is None else 1)
+    return KnownCount(start, count, start)
+
+
 def _count_by_later_events(
     keyspace: Keyspace, start: bytes, end: bytes | None, revision: int
 ) -> _Counting:
@@ -260,7 +274,15 @@ def _versions(
     latest = chain.from_iterable(CurrentView(keyspace, start, end).stored_row_batches())
     deleted = _deleted_keys(keyspace, start, end, bound, events, gaps)
     overwritten = Cursor(keyspace.backend.history, *history_range(OVERWRITTEN, start, end))
-    return _merge_versions(latest, deleted, overwritten, bound, count)
+    created_bound = _created_bound(keyspace, bound)
+    return _merge_versions(latest, deleted, overwritten, bound, created_bound, count)
+
+
+def _created_bound(keyspace: Keyspace, bound: bytes) -> bytes:
+    """Returns the create revision from which on a key cannot have replaced a version before the
+    revision `bound`. An imported key can, if the snapshot lacked the tombstone between the two.
+    """
+    return max(bound, U64.pack(keyspace.state.imported_revision + 1))
 
 
 def _merge_versions(
@@ -268,12 +290,14 @@ def _merge_versions(
     deleted: Iterator[_Version],
     overwritten: Cursor,
     bound: bytes,
+    created_bound: bytes,
     count: int,
 ) -> Iterator[_Version]:
     """Iterates over the versions before the revision `bound`, until there have been `count`."""
     live = next(latest, None)
     gone = next(deleted, None)
     skipped = 0
+    found_key = b""
     while count:
         row: bytes | None
         if gone is not None and (live is None or gone[0] <= live[0]):
@@ -282,15 +306,17 @@ def _merge_versions(
         elif live is not None:
             key, row = live
             live = next(latest, None)
-            if row >= bound and row[CREATE_REVISION_OFFSET:VERSION_OFFSET] >= bound:
+            if row >= bound and row[CREATE_REVISION_OFFSET:VERSION_OFFSET] >= created_bound:
                 if (skipped := skipped + 1) % _ROWS_PER_CHECK:
                     continue
                 row = None
         else:
             return
         if row is not None and row >= bound:
-            row = _overwritten_version(overwritten, key, bound)
-        count -= row is not None
+            row = None if key == found_key else _overwritten_version(overwritten, key, bound)
+        if row is not None:
+            found_key = key
+            count -= 1
         yield key, row
 
 
@@ -322,7 +348,8 @@ def _deleted_keys(
     """
     state = keyspace.state
     cursor = Cursor(state.backend.history, *history_range(DELETED, start, end))
-    singly = _deleted_singly(cursor, bound, events, gaps)
+    created_bound = _created_bound(keyspace, bound)
+    singly = _deleted_singly(cursor, bound, created_bound, events, gaps)
     first = tombstone_blocks.count_up_to(state.tombstone_blocks, u64_at(bound, 0) - 1)
     handles = [
         handle
@@ -331,23 +358,26 @@ def _deleted_keys(
     ]
     if not handles:
         return singly
-    in_bulk = [_deleted_in_bulk(events, run, start, end, bound) for run in _disjoint_runs(handles)]
+    in_bulk = [
+        _deleted_in_bulk(events, run, start, end, created_bound) for run in _disjoint_runs(handles)
+    ]
     return iter(merge(singly, *in_bulk, key=_GET_KEY))
 
 
 def _deleted_singly(
-    cursor: Cursor, bound: bytes, events: Snapshot, gaps: list[_Gap]
+    cursor: Cursor, bound: bytes, created_bound: bytes, events: Snapshot, gaps: list[_Gap]
 ) -> Iterator[_Version]:
     previous = b""
     rows = 0
     revision = u64_at(bound, 0) - 1
+    created = u64_at(created_bound, 0) - 1
     while (row := cursor.key()) is not None:
         rows += 1
         is_later = u64_at(row, len(row) - REVISION_STRUCT.size) > revision
         is_created_later = False
         if is_later:
             meta = cursor.value()
-            is_created_later = _is_created_after(meta, revision, events)
+            is_created_later = _is_created_after(meta, created, events)
             if not is_created_later:
                 yield unescape_key(row), meta
         if rows % _ROWS_PER_CHECK == 0:
@@ -367,7 +397,7 @@ def _deleted_singly(
         # Such rows come in runs, and without its key a row takes a third less time.
         while is_created_later and (rows + 1) % _ROWS_PER_SEEK and (rows + 1) % _ROWS_PER_CHECK:
             following = cursor.value_or_none()
-            if following is None or not _is_created_after(following, revision, events):
+            if following is None or not _is_created_after(following, created, events):
                 break
             rows += 1
             cursor.next()

@@ -46,6 +46,7 @@ from rusd.mvcc.store.metadata import (
     CONSISTENT_INDEX_STRUCT,
     DURABLE_LOG_POSITION_ROW,
     DURABLE_LOG_POSITION_STRUCT,
+    IMPORTED_REVISION_ROW,
     PHYSICALLY_COMPACTED_ROW,
     REVISION_ROW,
     ConsistentIndex,
@@ -409,7 +410,8 @@ class Keyspace:
         The caller must compact the skipped revisions, and end all watches.
         """
         if revision > self.state.revision:
-            self.state.revision = revision
+            self.state.revision = self.state.imported_revision = revision
+            self.state.pending.batch.put(IMPORTED_REVISION_ROW, U64.pack(revision))
             self.state.pending.begin_txn(revision + 1)
 
     def _store_put(

@@ -14,6 +14,7 @@ CONSISTENT_INDEX_ROW = b"applied"
 REVISION_ROW = b"revision"
 COMPACTED_ROW = b"compacted"
 PHYSICALLY_COMPACTED_ROW = b"swept"
+IMPORTED_REVISION_ROW: Final = b"imported"
 DURABLE_LOG_POSITION_ROW: Final = b"logged"
 """The name of the row that stores the last log entry fsynced to this member's WAL.
 

@@ -16,7 +16,11 @@ from rusd.mvcc.store.disk_reader import DiskReader
 from rusd.mvcc.store.encoding import varint
 from rusd.mvcc.store.errors import CorruptBackendError
 from rusd.mvcc.store.key_index import KeyIndex, total_key_cost
-from rusd.mvcc.store.metadata import read_durable_log_position, read_store_metadata
+from rusd.mvcc.store.metadata import (
+    IMPORTED_REVISION_ROW,
+    read_durable_log_position,
+    read_store_metadata,
+)
 from rusd.mvcc.store.prefix_quotas import PrefixQuotaTable
 from rusd.mvcc.store.range_counts import RangeCounts
 from rusd.mvcc.store.rows import KEY_META_BYTES, KEY_META_STRUCT, NO_LEASE
@@ -151,6 +155,8 @@ class KeyspaceState:
         otherwise None.
         """
         self._load_metadata()
+        self.oldest_complete_revision = self.compacted_revision
+        """From this revision on, physical compaction has deleted no event yet."""
 
     def _load_metadata(self) -> None:
         state = self.backend.state
@@ -160,6 +166,8 @@ class KeyspaceState:
             self.physically_compacted_revision,
             self.consistent_index,
         ) = read_store_metadata(state)
+        self.imported_revision = int.from_bytes(get(state, IMPORTED_REVISION_ROW) or b"", "big")
+        """The history up to this revision came from a snapshot file, and may lack any record."""
         self.pending = PendingWrites(self.revision + 1)
         # Ignore blocks that an unfinished bulk delete has staged at the next revision.
         found = tombstone_blocks.read_handles(state)
