@@ -166,9 +166,10 @@ class MaintenanceService:
         """Hashes all stored revisions, once physical compaction has finished. etcd hashes its
         backend file instead.
         """
-        yield from self._pipeline.wait(
-            call, lambda done: self._compactor.call_when_finished(done, done)
-        )
+        while self._keyspace.physically_compacted_revision != self._keyspace.compacted_revision:
+            yield from self._pipeline.wait(
+                call, lambda done: self._compactor.call_when_finished(done, done)
+            )
         result = yield from hash_history(self._keyspace, 0)
         self.hash_durations.observe(monotonic() - call.started_at)
         return rpc.HashResponse(hash=result.hash)

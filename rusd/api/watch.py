@@ -14,6 +14,7 @@ from rusd.api.authenticator import Authenticator, StreamIdentity
 from rusd.api.memory_pool import MemoryPool
 from rusd.auth.errors import AuthError, PermissionDeniedError
 from rusd.mvcc.store.encoding import signed_varint
+from rusd.mvcc.store.errors import BackendError, CorruptBackendError
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.mvcc.watch.hub import Watcher, WatchHub
 from rusd.mvcc.watch.watch_events import EventChunk, WatchFilter, split_into_fragments
@@ -371,9 +372,14 @@ class WatchStream:
         response = WatchResponse(watch_id=watcher.id, canceled=True, compact_revision=revision)
         self._respond(response, revision=0)
 
-    def on_corruption(self, watcher: Watcher, /) -> None:
-        """Cancels a watcher whose next events are corrupt in the backend."""
-        self._on_removed(watcher, errors.CORRUPT.message)
+    def on_read_error(self, watcher: Watcher, error: Exception, /) -> None:
+        """Cancels a watcher whose next events are corrupt in the backend. Any other error may pass,
+        so it ends the stream, which clients resume after an I/O error.
+        """
+        if isinstance(error, CorruptBackendError):
+            self._on_removed(watcher, errors.CORRUPT.message)
+        else:
+            self.stop(errors.READ_FAILED if isinstance(error, BackendError) else errors.INTERNAL)
 
     def on_too_large(self, watcher: Watcher, /) -> None:
         """Cancels a watcher whose next response would not fit into memory."""

@@ -4,18 +4,23 @@ background.
 
 import asyncio
 from collections.abc import Callable, Iterator
+from typing import Final
 
 from rusd.mvcc.store.compaction import EVENTS_PER_STEP, compact_physically
 from rusd.mvcc.store.errors import CorruptBackendError
 from rusd.mvcc.store.keyspace import Keyspace
+from rusd.mvcc.watch.hub import WatchHub
 from rusd.node.environment import REAL_ENVIRONMENT, Environment
 from rusd.runtime.histogram import Histogram, exponential_buckets
 from rusd.runtime.log import Logger
 
+_WATCHER_POLL_INTERVAL_S: Final = 0.02
+
 
 class Compactor:
     """Runs physical compaction: after each Compact request, deletes the compacted revisions from
-    the backend in batches, with a pause between them.
+    the backend in batches, with a pause between them. It first lets up-to-date watchers get
+    their events.
 
     If it reads corrupt data, it reports that to `Keyspace.report_read_error` and is suspended until
     `restart`. The member keeps running, because its exit could cost the cluster its quorum.
@@ -24,6 +29,7 @@ class Compactor:
     def __init__(
         self,
         keyspace: Keyspace,
+        watchers: WatchHub,
         pause_s: float,
         log: Logger,
         on_failure: Callable[[Exception], None],
@@ -33,19 +39,20 @@ class Compactor:
         """`pause_s` is `--compaction-sleep-interval`: the pause in seconds per `batch_limit` key
         revisions compacted. A smaller batch pauses proportionally less.
 
-        `on_failure` is called when the backend cannot be written. The member must then stop.
+        `on_failure` is called when the backend has an I/O error. The member must then stop.
         """
         self._on_failure = on_failure
         self._environment = environment
         self._batch_limit = max(1, min(batch_limit, EVENTS_PER_STEP))
         self._keyspace = keyspace
+        self._watchers = watchers
         self._log = log
         self._pause_per_event_s = pause_s / max(1, batch_limit)
         """Seconds to pause after a compaction batch, for each key revision that the batch
         processed.
         """
         self._loop = asyncio.get_running_loop()
-        self._remaining_batches: Iterator[int] | None = None
+        self._remaining_batches: Iterator[float] | None = None
         self._waiters: list[tuple[Callable[[], None], Callable[[CorruptBackendError], None]]] = []
         self._corruption_error: str | None = None
         """The message of the corruption error that has suspended physical compaction; None if it is
@@ -73,7 +80,7 @@ class Compactor:
             and self._keyspace.physically_compacted_revision < self._keyspace.compacted_revision
         ):
             self._started_at = self._loop.time()
-            self._remaining_batches = compact_physically(self._keyspace, self._batch_limit)
+            self._remaining_batches = self._batches()
             self._loop.call_soon(self._compact_next_batch, self._remaining_batches)
 
     def stop(self) -> None:
@@ -105,12 +112,20 @@ class Compactor:
         else:
             self._waiters.append((on_done, on_corrupt))
 
-    def _compact_next_batch(self, batches: Iterator[int]) -> None:
+    def _batches(self) -> Iterator[float]:
+        """Runs one physical compaction, and yields the seconds to pause between its steps."""
+        revision = self._keyspace.compacted_revision
+        while self._watchers.needs_events_up_to(revision):
+            yield _WATCHER_POLL_INTERVAL_S
+        for events in compact_physically(self._keyspace, self._batch_limit, revision):
+            yield self._pause_per_event_s * events
+
+    def _compact_next_batch(self, batches: Iterator[float]) -> None:
         if batches is not self._remaining_batches:
             return
         started_at = self._environment.now()
         try:
-            events = next(batches, 0)
+            pause_s = next(batches, None)
         except CorruptBackendError as error:
             self._corruption_error = str(error)
             self._remaining_batches = None
@@ -122,7 +137,7 @@ class Compactor:
             self._on_failure(error)
             return
         self.batch_durations.observe(1000 * (self._environment.now() - started_at))
-        if not events:
+        if pause_s is None:
             self._remaining_batches = None
             self.finished_at = self._environment.time()
             self.durations.observe(1000 * (self._loop.time() - self._started_at))
@@ -139,9 +154,7 @@ class Compactor:
                 for callback in self.on_finished:
                     callback()
         else:
-            self._loop.call_later(
-                self._pause_per_event_s * events, self._compact_next_batch, batches
-            )
+            self._loop.call_later(pause_s, self._compact_next_batch, batches)
 
     def _notify_waiters(self) -> None:
         waiters = self._waiters

@@ -226,13 +226,19 @@ class CorruptionChecker:
         waits for physical compaction to finish, and yields to the event loop while hashing. Raises
         KeyspaceError.
         """
+        keyspace = self._keyspace
+        # Another compaction may be applied before this task resumes.
+        while keyspace.physically_compacted_revision != keyspace.compacted_revision:
+            await self._wait_for_compactor()
+        return await run_steps(hash_history(keyspace, revision))
+
+    async def _wait_for_compactor(self) -> None:
         swept: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._compactor.call_when_finished(
             lambda: None if swept.done() else swept.set_result(None),
             lambda error: None if swept.done() else swept.set_exception(error),
         )
         await swept
-        return await run_steps(hash_history(self._keyspace, revision))
 
 
 def find_corrupt_members(

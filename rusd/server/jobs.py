@@ -139,6 +139,7 @@ class BackgroundJobs:
     ) -> None:
         self.compactor = Compactor(
             storage.keyspace,
+            storage.watchers,
             config.compaction_sleep_interval,
             self._log,
             self._shutdown_callbacks.failed,

@@ -7,10 +7,10 @@ from itertools import groupby
 from operator import itemgetter
 from typing import Final, NamedTuple
 
-from rocksdict import Rdict
+from rocksdict import Rdict, Snapshot
 
 from rusd.mvcc.store import tombstone_blocks
-from rusd.mvcc.store.backend import Cursor, get, require_from_snapshot, scan_reverse
+from rusd.mvcc.store.backend import Cursor, require_from_snapshot, scan_reverse
 from rusd.mvcc.store.encoding import NO_REVISION, REVISION_STRUCT, U64, delete_event
 from rusd.mvcc.store.historical_view import PAUSED_SCAN_BYTES, versions_at
 from rusd.mvcc.store.keyspace import Keyspace
@@ -64,7 +64,7 @@ def read_key_history(
     ]
     live = content.index.get(key)
     newest = [] if live is None else [(live[: REVISION_STRUCT.size], _NOT_REPLACED)]
-    deleted = yield from _range_deleted_event_rows(content, key)
+    deleted = yield from _range_deleted_event_rows(content, events, key)
     page: list[bytes] = []
     size = newer_revision = 0
     time_slice = TimeSlice(keyspace.now)
@@ -111,19 +111,18 @@ def _event_row(history_item: tuple[bytes, bytes]) -> tuple[bytes, int]:
     return meta[: REVISION_STRUCT.size], REVISION_STRUCT.unpack(row[-REVISION_STRUCT.size :])[0]
 
 
-def _range_deleted_event_rows(state: KeyspaceState, key: bytes) -> Steps[list[tuple[bytes, int]]]:
+def _range_deleted_event_rows(
+    state: KeyspaceState, events: Snapshot, key: bytes
+) -> Steps[list[tuple[bytes, int]]]:
     """Finds the versions of `key` that large range deletes removed, which are recorded in tombstone
     blocks instead of the history table. Returns (row key in the events table, revision of the
     delete) pairs, newest first.
     """
     rows = []
-    events = state.backend.events
-    for block in reversed(state.tombstone_blocks):
-        if block.first_key <= key <= block.last_key:
-            row = get(events, block.row)
-            keys, metas = (
-                tombstone_blocks.decode_block(row) if row is not None else ([], b"")
-            )  # just removed by a compaction
+    compacted = state.compacted_revision
+    for block in state.tombstone_blocks[::-1]:  # a copy, because compaction changes the list
+        if block.revision > compacted and block.first_key <= key <= block.last_key:
+            keys, metas = tombstone_blocks.decode_block(require_from_snapshot(events, block.row))
             index = bisect_left(keys, key)
             if keys[index : index + 1] == [key]:
                 rows.append(

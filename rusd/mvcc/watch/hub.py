@@ -10,7 +10,9 @@ several time slices, with other work in between. Transactions applied meanwhile 
 the next batch. So when writes arrive faster than they can be delivered individually, each watcher
 gets fewer and larger messages.
 
-A watcher uses memory only for its own state. Its undelivered events stay in the backend.
+A watcher uses memory only for its own state. Its undelivered events stay in the backend. So
+physical compaction waits for the watchers that keep up (`WatchHub.needs_events_up_to`), and a
+watcher that has been synced is canceled only once its events are really gone.
 """
 
 import asyncio
@@ -23,9 +25,7 @@ from operator import attrgetter
 from time import monotonic
 from typing import Final, Protocol
 
-from rocksdict import DbClosedError
-
-from rusd.mvcc.store.errors import CorruptBackendError
+from rusd.mvcc.store.errors import BackendError
 from rusd.mvcc.store.keyspace import (
     DISCARDED_CHANGES,
     Keyspace,
@@ -64,7 +64,10 @@ watchers.
 Beyond it, the remaining watchers of that batch become unsynced, which ends its delivery quickly.
 Beyond twice as much, the queue is dropped, and all watchers catch up from the backend.
 """
-
+_DRAIN_TIMEOUT_S: Final = 2.0
+"""A watcher is slow if its stream is congested this long after the watcher was last synced. One
+large response congests any stream for a while.
+"""
 
 _MAX_MULTICAST_BYTES: Final = 1024
 """The largest chunk of events that is sent to many watchers of one stream in a single call.
@@ -98,8 +101,8 @@ class WatchSink(Protocol):
         `revision`.
         """
 
-    def on_corruption(self, watcher: "Watcher", /) -> None:
-        """Reports that a watcher was removed because its events are corrupt in the backend."""
+    def on_read_error(self, watcher: "Watcher", error: Exception, /) -> None:
+        """Reports that a watcher was removed because its events could not be read."""
 
     def on_too_large(self, watcher: "Watcher", /) -> None:
         """Reports that a watcher was removed because one revision's events exceed the memory."""
@@ -124,6 +127,8 @@ class Watcher:
     fragment: bool = False
     progress_notify: bool = False
     synced: bool = False
+    unsynced_at: float | None = None
+    """When it last fell behind, in monotonic seconds. None if it has never been synced before."""
     sent_since_progress: bool = False
     """Whether the watcher was sent events since the last progress notification."""
 
@@ -235,6 +240,22 @@ class WatchHub:
         undispatched = self._queued_txns or self._keyspace.undelivered_txns
         return oldest_revision(undispatched) - 1 if undispatched else self._keyspace.revision
 
+    def needs_events_up_to(self, revision: int) -> bool:
+        """Returns whether an up-to-date watcher has yet to get an event up to `revision`. Slow
+        watchers do not count, and neither do those that are catching up for the first time.
+        """
+        if self.synced_revision < revision:
+            return True
+        slow_before = self._now() - _DRAIN_TIMEOUT_S
+        for sink, watchers in self._unsynced.items():
+            is_congested = sink.congested
+            for watcher in watchers:
+                since = watcher.unsynced_at
+                is_up_to_date = since is not None and (since > slow_before or not is_congested)
+                if is_up_to_date and watcher.next_revision <= revision:
+                    return True
+        return False
+
     def watchers_of(self, key: bytes) -> Iterator[Watcher]:
         """Yields the synced watchers whose range contains `key`."""
         for group in self._groups_by_range.find(key):
@@ -342,6 +363,7 @@ class WatchHub:
         """
         waiters = self._broadcast_waiters
         self._broadcast_waiters = {}
+        self.notify()  # the snapshot may have interrupted an entry
         while self._broadcast is not None or self._queued_txns:
             # The new backend may no longer have these events.
             self._continue_broadcast(may_yield=False)
@@ -428,7 +450,7 @@ class WatchHub:
                 return
         except Exception as error:
             self._abandon_broadcast()
-            if not isinstance(error, (CorruptBackendError, DbClosedError, EventsTooLargeError)):
+            if not isinstance(error, (BackendError, EventsTooLargeError)):
                 raise
         else:
             self._finish_broadcast()
@@ -476,7 +498,7 @@ class WatchHub:
                         chunks = []
                     else:
                         chunks = yield from batch.chunks_incrementally(event_filter)
-                except (CorruptBackendError, EventsTooLargeError):
+                except (BackendError, EventsTooLargeError):
                     yield from self._mark_unsynced_in_steps(batch.first_revision, watchers)
                     continue
                 recipients = list(watchers) if chunks else []
@@ -569,8 +591,10 @@ class WatchHub:
 
         A watcher that is already past every revision sent so far stays synced.
         """
+        now = self._now()
         for watcher in watchers:
             if watcher.next_revision <= self._dispatched_revision:
+                watcher.unsynced_at = now
                 watcher.next_revision = max(watcher.next_revision, revision)
                 self._leave_group(watcher)
                 self._add_unsynced(watcher)
@@ -664,13 +688,15 @@ class WatchHub:
         revision = watchers[0].next_revision
         sink = watchers[0].sink
         compacted = keyspace.compacted_revision
-        if revision < compacted:
-            for watcher in watchers:
+        is_retained = self._event_history.has_events_from(revision)
+        pending: deque[Watcher] = deque()
+        for watcher in watchers:
+            if revision >= compacted or (is_retained and watcher.unsynced_at is not None):
+                pending.append(watcher)
+            else:
                 self._cancel(watcher, partial(sink.on_compacted, watcher, compacted))
-            return
-        pending = deque(watchers)
         try:
-            if revision <= self._dispatched_revision:
+            if pending and revision <= self._dispatched_revision:
                 batch = yield from self._event_history.batch_at(revision, self._dispatched_revision)
                 if len(watchers) > 1:
                     yield from batch.index_by_key()
@@ -683,10 +709,13 @@ class WatchHub:
                     else:
                         watcher.next_revision = batch.last_revision + 1
                     self._requeue(pending.popleft())
-        except CorruptBackendError as error:
+        except Exception as error:  # whatever the cause, the watcher must not stay silent
+            if isinstance(error, BackendError):
+                keyspace.report_read_error(error)
+            else:
+                self._loop.call_exception_handler({"message": "a watch failed", "exception": error})
             watcher = pending.popleft()
-            keyspace.report_read_error(error)
-            self._cancel(watcher, partial(sink.on_corruption, watcher))
+            self._cancel(watcher, partial(sink.on_read_error, watcher, error))
         for watcher in pending:
             self._requeue(watcher)
 
@@ -727,6 +756,7 @@ class WatchHub:
         """Removes an unsynced watcher. Its client is told before any progress notification."""
         if watcher.next_revision != _REMOVED_REVISION:
             report()
+        if watcher.next_revision != _REMOVED_REVISION:  # unless that has closed its stream
             self.remove(watcher)
 
 

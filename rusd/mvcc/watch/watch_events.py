@@ -383,6 +383,19 @@ class EventHistory:
         self._recent_batches.append(batch)
         self._recent_bytes += batch.size_bytes
 
+    def has_events_from(self, revision: int) -> bool:
+        """Returns whether all events from `revision` on are still cached or stored. They may be,
+        although it is compacted.
+        """
+        state = self._keyspace.state
+        if revision <= state.imported_revision:
+            return False
+        if revision >= state.oldest_complete_revision:
+            return True
+        if self._recent_batches:
+            return self._recent_batches[0].first_revision <= revision
+        return bool(self._newest_txns) and oldest_revision(self._newest_txns) <= revision
+
     def batch_at(self, revision: int, last: int) -> Steps[EventBatch]:
         """Returns the batch of events that contains `revision`, from the cache or else from the
         backend.

@@ -77,7 +77,7 @@ class RecordingSink:
             self.deliver(watcher, chunk)
         self.capacity = capacity - len(watchers)
 
-    def on_corruption(self, watcher: Watcher, /) -> None:
+    def on_read_error(self, watcher: Watcher, _error: Exception, /) -> None:
         """Fails: none of these tests corrupts the backend."""
         raise AssertionError(f"{watcher} cannot be read")
 
