@@ -14,6 +14,7 @@ from rusd.backup.reader import BackupReader, ProgressCallback
 from rusd.backup.schema import SchemaError
 from rusd.backup.sst_builder import SstBuilder
 from rusd.mvcc.store.backend import KEY_TABLES, new_batch
+from rusd.mvcc.store.bulk_load import totals_row
 from rusd.mvcc.store.encoding import U64
 from rusd.mvcc.store.metadata import IMPORTED_REVISION_ROW, ConsistentIndex, StoreMetadata
 from rusd.node.identity import MemberIdentity, initial_membership
@@ -144,6 +145,7 @@ def populate_member_dir(
             *initial_membership(identity).rows(),
             feature_level_row(MAX_FEATURE_LEVEL),
             *state,
+            totals_row(engine.tables, len(lessor)),
             (IMPORTED_REVISION_ROW, U64.pack(last_revision)),
             epoch_row(initial_epoch([*state, (b"records", builder.digest())])),
             *backup.extra_state_rows(),

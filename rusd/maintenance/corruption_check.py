@@ -8,7 +8,7 @@ feature gate InitialCorruptCheck, a member also compares before it serves client
 import asyncio
 import struct
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Hashable, Mapping
 from functools import partial
 from typing import Final
 
@@ -242,7 +242,7 @@ class CorruptionChecker:
 
 
 def find_corrupt_members(
-    hashes: Mapping[int, int], member_count: int, read_replicas: Collection[int] = ()
+    hashes: Mapping[int, Hashable], member_count: int, read_replicas: Collection[int] = ()
 ) -> list[int]:
     """Returns the IDs of the members whose hash differs from that of a quorum.
 

@@ -208,6 +208,8 @@ def _check_wal_dir(data_dir: Path, wal: str) -> None:
 def _classify_data_dir(config: Config) -> tuple[DataDirState, DataSummary | None, str]:
     data_dir = Path(config.data_dir)
     log = wal_directory(data_dir, config.wal_dir)
+    if (reason := quarantine.read_corruption_mark(data_dir)) is not None:
+        return DataDirState.CORRUPT, None, reason
     try:
         tables = _read_database_summary(data_dir)
     except CorruptBackendError as error:

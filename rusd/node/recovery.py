@@ -78,6 +78,7 @@ def recover(
     state = engine.tables.state
     lessor.load(scan_prefix(state, ROW_PREFIX))
     keyspace = Keyspace(engine.tables, lessor, now=now)
+    keyspace.verify_totals()
     membership = Membership.load(state)
     if membership is None:
         membership = _initialize_member(engine, wal, keyspace, identity, level)

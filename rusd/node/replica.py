@@ -271,6 +271,11 @@ class Replica:
         return [(self.id, alarm) for reason, alarm in raised if reason is not None]
 
     @property
+    def is_stopped(self) -> bool:
+        """Whether it has stopped, possibly in the middle of an entry."""
+        return self._stopped
+
+    @property
     def is_writing(self) -> bool:
         """Whether a WAL write is in flight."""
         return self._inflight_writes > 0

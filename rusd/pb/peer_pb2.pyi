@@ -138,3 +138,17 @@ class FitnessReport(_message.Message):
     yielded_for: int
     latent_problems: _containers.RepeatedScalarFieldContainer[int]
     def __init__(self, priority: _Optional[int] = ..., problems: _Optional[_Iterable[int]] = ..., round_trips_s: _Optional[_Mapping[int, float]] = ..., received_bytes: _Optional[int] = ..., is_lagging: _Optional[bool] = ..., is_in_cooldown: _Optional[bool] = ..., yielded_for: _Optional[int] = ..., latent_problems: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class SummaryRequest(_message.Message):
+    __slots__ = ("applied_index", "commit")
+    APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
+    COMMIT_FIELD_NUMBER: _ClassVar[int]
+    applied_index: int
+    commit: Position
+    def __init__(self, applied_index: _Optional[int] = ..., commit: _Optional[_Union[Position, _Mapping]] = ...) -> None: ...
+
+class SummaryResponse(_message.Message):
+    __slots__ = ("values",)
+    VALUES_FIELD_NUMBER: _ClassVar[int]
+    values: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, values: _Optional[_Iterable[int]] = ...) -> None: ...

@@ -160,6 +160,8 @@ class PeerMethod(IntEnum):
     """Returns how well the member would lead (`peer.proto`)."""
     LEASE_BASELINES = 19
     """Returns what a standby's member knows about renewals on its source (`standby.proto`)."""
+    SUMMARY = 20
+    """Returns a summary of the member's state at an applied index (`peer.proto`)."""
 
 
 class RejectReason(IntEnum):

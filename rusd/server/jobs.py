@@ -28,6 +28,7 @@ from rusd.maintenance.revision_times import RevisionTimeIndex
 from rusd.maintenance.scrub import Scrubber
 from rusd.maintenance.space_quota import SpaceQuotaMonitor, exempt_staged_snapshots
 from rusd.maintenance.space_quota_recovery import SpaceQuotaRecovery
+from rusd.maintenance.summary_check import SummaryChecker
 from rusd.membership.local import (
     IdentityFile,
     RestartRequest,
@@ -209,6 +210,14 @@ class BackgroundJobs:
             config.compact_hash_check_time if checks_compactions else 0,
             self._log,
         )
+        self.summary_checker = SummaryChecker(
+            consensus.replica,
+            storage.applier,
+            consensus.read_index,
+            consensus.peers,
+            Path(config.data_dir),
+            self._log,
+        )
         self.revision_times = RevisionTimeIndex(
             Path(config.data_dir, "member", "times"),
             storage.keyspace,
@@ -367,6 +376,7 @@ class BackgroundJobs:
         if INITIAL_CORRUPT_CHECK in self._config.feature_gates:
             await self.corruption_checker.check_before_serving()
         self._start_and_register_job(self.corruption_checker)
+        self._start_and_register_job(self.summary_checker)
 
     def _start_and_register_job(self, job: BackgroundJob) -> None:
         self._jobs.append(job)

@@ -109,6 +109,8 @@ class Member:
             force = resolution.force_new_cluster or (
                 config.force_new_cluster and not exists(forced_marker)
             )
+            if force:
+                quarantine.clear_corruption_mark(data_dir)
             local = inspect_data_dir(config, restart, environment.time())
             if force and local.data_state is DataDirState.RESTORED:
                 local = LocalState(DataDirState.ACTIVE)
@@ -308,6 +310,7 @@ def _finding_sources(
     membership = storage.membership
     return [
         jobs.history_monitor.findings,
+        jobs.summary_checker.findings,
         partial(member_checks.check_history, consensus.raw_node, membership),
         partial(member_checks.check_checksums, storage.corruption_reporter),
         partial(member_checks.check_quarantine, config),

@@ -23,7 +23,7 @@ from rusd.config import Config, ConfigError
 from rusd.maintenance.corruption_check import HashMismatchWithPeersError
 from rusd.membership.local import RestartRequest, restart_request_for
 from rusd.membership.startup import StartupHooks
-from rusd.node.error_reporter import advice_fields
+from rusd.node.error_reporter import advice_fields, is_corruption
 from rusd.node.errors import BootstrapError, CorruptDataDirError, DivergedError
 from rusd.runtime.fd_limit import raise_limit
 from rusd.runtime.log import Logger
@@ -165,7 +165,9 @@ async def _serve(
 
     def fail(error: Exception) -> None:
         log.error(
-            "failed to write to disk, or to replicate or apply an entry; stopping the member",
+            "the data is corrupt; stopping the member"
+            if is_corruption(error)
+            else "failed to write to disk, or to replicate or apply an entry; stopping the member",
             error=error,
             stacktrace="".join(traceback.format_exception(error)),
             **advice_fields(error),

@@ -90,6 +90,15 @@ _MAX_PREPARSED_TXN_BYTES: Final = 256
 of tiny operations would take hundreds of megabytes.
 """
 
+SUMMARY_FIELDS: Final = ("index", "revision", "keys", "bytes", "leases", "auth revision")
+StateSummary = tuple[int, ...]
+"""The values of `SUMMARY_FIELDS`, on which all members agree at one applied index.
+
+Releases compare the fields that they share, so only append to them, and never redefine one.
+"""
+_RETAINED_SUMMARIES: Final = 4096
+"""A member is compared with a peer that is up to this many entries ahead: seconds at full load."""
+
 
 class InternalError(Exception):
     """A request failed because of a bug in rusd, and changed nothing."""
@@ -259,6 +268,7 @@ class Applier:
         """The authenticated user on whose behalf requests are being applied, as recorded in the log
         entry. None for an anonymous client.
         """
+        self._summaries: list[StateSummary | None] = [None] * _RETAINED_SUMMARIES
         self.internal_error_count = 0
         """The number of requests that failed with an InternalError."""
         self.on_compact: list[Callable[[], None]] = []
@@ -513,8 +523,21 @@ class Applier:
         self.keyspace.write()
         self.commit_durations.observe(monotonic() - started_at)
         self.current_identity = None
+        self._summaries[position % _RETAINED_SUMMARIES] = self.summary()
         if self.authorizer.store.has_unnotified_changes or self.role.has_unnotified_changes:
             self._notify_listeners()
+
+    def summary(self) -> StateSummary:
+        """Summarizes the current state in constant time. It is comparable only between entries."""
+        keyspace = self.keyspace
+        keys, size, leases = keyspace.totals()
+        index = keyspace.consistent_index.position
+        return index, keyspace.revision, keys, size, leases, self.authorizer.store.revision
+
+    def summary_after(self, index: int) -> StateSummary | None:
+        """Returns the summary that a recent entry has left, or None if it is not known."""
+        summary = self._summaries[index % _RETAINED_SUMMARIES]
+        return summary if summary is not None and summary[0] == index else None
 
     def _notify_listeners(self) -> None:
         """Notifies this member's services if users, permissions or the cluster's role have

@@ -2,6 +2,7 @@
 
     member/FORMAT       the format version (`format_version`)
     member/DIVERGED     keeps the member out of service (`quarantine`)
+    member/CORRUPT      a quorum has contradicted the data (`quarantine`)
     member/FORCED       --force-new-cluster has been applied
     member/RESOLUTION   a decision of `rusd conflict resolve` that is not replicated yet
     member/LOG          the path of --wal-dir (`wal_dir`)

@@ -30,6 +30,7 @@ IDENTITY_FILE: Final = "IDENTITY"
 database becomes unreadable (see `rusd.membership.local`).
 """
 _DIVERGED_FILE: Final = "member/DIVERGED"
+_CORRUPT_FILE: Final = "member/CORRUPT"
 _QUARANTINE_PREFIX: Final = "aside-"
 _QUARANTINE_NAME_FORMAT: Final = f"{_QUARANTINE_PREFIX}%Y%m%dT%H%M%SZ"
 _MIN_QUARANTINE_INTERVAL_S: Final = 24 * 3600
@@ -57,6 +58,24 @@ def write_divergence(data_dir: Path, divergence: Divergence) -> None:
     the cluster's and keeps it out of service after a restart. Raises OSError.
     """
     replace_file(data_dir / _DIVERGED_FILE, json.dumps(asdict(divergence)) + "\n")
+
+
+def mark_corrupt(data_dir: Path, reason: str) -> None:
+    """Durably records corruption that a restart would not find by itself. Raises OSError."""
+    replace_file(data_dir / _CORRUPT_FILE, reason + "\n")
+
+
+def read_corruption_mark(data_dir: Path) -> str | None:
+    """Returns the reason that `mark_corrupt` has recorded, if any. Raises OSError."""
+    try:
+        return (data_dir / _CORRUPT_FILE).read_text(encoding="utf-8", errors="replace").strip()
+    except FileNotFoundError:
+        return None
+
+
+def clear_corruption_mark(data_dir: Path) -> None:
+    """Undoes `mark_corrupt`, because an operator has chosen to keep the data."""
+    (data_dir / _CORRUPT_FILE).unlink(missing_ok=True)
 
 
 def move_to_quarantine(data_dir: Path, wal: str, now: float) -> Path:

@@ -14,7 +14,7 @@ from typing import Final
 from rusd.mvcc.store import tombstone_blocks
 from rusd.mvcc.store.backend import new_batch
 from rusd.mvcc.store.prefix_quotas import UsageChanges
-from rusd.mvcc.store.rows import KEY_META_BYTES
+from rusd.mvcc.store.rows import KEY_META_BYTES, size_in_meta
 from rusd.mvcc.store.sorted_keys import merge_sorted_runs
 from rusd.mvcc.store.state import KeyspaceState
 from rusd.runtime import replicated_rules as rules
@@ -50,6 +50,8 @@ class BulkDelete:
         after the others.
         """
         self.tombstone_blocks: list[tombstone_blocks.BlockHandle] = []
+        self.live_bytes = 0
+        """The total size of `keys` and their values."""
         self.usage_changes: UsageChanges = {}
         """What deleting `keys` frees under prefix quotas."""
         self.keys_by_lease: dict[bytes, list[bytes]] = {}
@@ -130,7 +132,10 @@ def stage_tombstones(
         )
         for first in range(0, len(step), keys_per_block):
             block_keys = step[first : first + keys_per_block]
-            metas = b"".join(index.metas(block_keys))
+            block_metas = index.metas(block_keys)
+            for meta in block_metas:
+                deletion.live_bytes += size_in_meta(meta)
+            metas = b"".join(block_metas)
             sub += len(block_keys)
             handle = tombstone_blocks.add_block(
                 batch, backend, keyspace_state.revision + 1, sub - 1, block_keys, metas

@@ -3,9 +3,17 @@
 from collections.abc import Callable
 from operator import itemgetter
 
-from rusd.mvcc.store.backend import EVENTS_TABLE, HISTORY_TABLE, LATEST_TABLE
+from rusd.mvcc.store.backend import EVENTS_TABLE, HISTORY_TABLE, LATEST_TABLE, Backend, scan
 from rusd.mvcc.store.encoding import NO_REVISION, delete_event, u64_at
-from rusd.mvcc.store.rows import DELETED, OVERWRITTEN, history_row, latest_value, pack_meta
+from rusd.mvcc.store.metadata import TOTALS_ROW, TOTALS_STRUCT
+from rusd.mvcc.store.rows import (
+    DELETED,
+    OVERWRITTEN,
+    history_row,
+    latest_value,
+    pack_meta,
+    size_in_meta,
+)
 
 SortedRows = list[tuple[bytes, bytes | None]]
 """Rows in key order. A value of None deletes the row that an earlier loader has written."""
@@ -66,3 +74,14 @@ class BulkLoader:
             if table:
                 # Comparing keys is three times as fast as comparing whole items.
                 self._write(name, sorted(table.items(), key=itemgetter(0)))
+
+
+def totals_row(backend: Backend, lease_count: int) -> tuple[bytes, bytes]:
+    """Returns the state row for `Keyspace.verify_totals`, once all rows are ingested. Raises
+    `BackendError`.
+    """
+    key_count = live_bytes = 0
+    for _, meta in scan(backend.latest, b"", None):
+        key_count += 1
+        live_bytes += size_in_meta(meta)
+    return TOTALS_ROW, TOTALS_STRUCT.pack(key_count, live_bytes, lease_count)

@@ -14,7 +14,7 @@ from typing import Final, Protocol
 from rocksdict import WriteBatch
 
 from rusd.mvcc.store import tombstone_blocks
-from rusd.mvcc.store.backend import Backend
+from rusd.mvcc.store.backend import Backend, get
 from rusd.mvcc.store.bulk_delete import (
     BulkDelete,
     discard_staged_tombstones,
@@ -36,7 +36,12 @@ from rusd.mvcc.store.encoding import (
     u64_at,
     varint,
 )
-from rusd.mvcc.store.errors import BackendError, CompactedError, FutureRevisionError
+from rusd.mvcc.store.errors import (
+    BackendError,
+    CompactedError,
+    CorruptBackendError,
+    FutureRevisionError,
+)
 from rusd.mvcc.store.events import read_bulk_delete
 from rusd.mvcc.store.journal import Journal, delete_journal
 from rusd.mvcc.store.key_index import key_cost, total_key_cost
@@ -49,6 +54,8 @@ from rusd.mvcc.store.metadata import (
     IMPORTED_REVISION_ROW,
     PHYSICALLY_COMPACTED_ROW,
     REVISION_ROW,
+    TOTALS_ROW,
+    TOTALS_STRUCT,
     ConsistentIndex,
     DurableLogPosition,
 )
@@ -131,6 +138,8 @@ class LeaseIndex(Protocol):
         """Reverts all changes since the last `commit`."""
 
     def __contains__(self, lease: int) -> bool: ...
+
+    def __len__(self) -> int: ...
 
 
 @dataclass(slots=True)
@@ -268,6 +277,22 @@ class Keyspace:
     def has_unwritten_changes(self) -> bool:
         """Whether any key or state row has changed since the last `write`."""
         return not self.state.pending.batch.is_empty()
+
+    def totals(self) -> tuple[int, int, int]:
+        """Returns the number of live keys, their bytes with values, and the number of leases."""
+        return len(self.state), self.state.live_bytes, len(self.leases)
+
+    def verify_totals(self) -> None:
+        """Raises `CorruptBackendError` unless what was loaded matches the totals that were stored
+        with it. A new backend has none.
+        """
+        row = get(self.backend.state, TOTALS_ROW)
+        if row is not None and TOTALS_STRUCT.unpack(row) != self.totals():
+            text = "{} keys of {} bytes and {} leases"
+            raise CorruptBackendError(
+                f"the database is corrupt: it has {text.format(*self.totals())}, "
+                f"but was written with {text.format(*TOTALS_STRUCT.unpack(row))}"
+            )
 
     def has_room_for(self, key_count: int) -> bool:
         """Returns whether a request that covers `key_count` keys may join the pending batch. If
@@ -442,6 +467,7 @@ class Keyspace:
         if lease:
             self.leases.attach(lease, key)
         shard[key] = meta
+        state.live_bytes += size_in_meta(meta)
         if state.quotas.is_active:
             state.quotas.record(key, size_in_meta(old), size_in_meta(meta))
         latest = latest_value(meta, encoded_kv)
@@ -481,6 +507,7 @@ class Keyspace:
         returns that version's packed revision.
         """
         state = self.state
+        state.live_bytes -= size_in_meta(meta)
         state.pending.put(history_row(section, key, event_row), meta, state.backend.history_family)
         if not meta.endswith(NO_LEASE):
             self.leases.detach(KEY_META_STRUCT.unpack(meta)[4], key)
@@ -513,6 +540,7 @@ class Keyspace:
         pending.has_bulk_delete = True
         state.index.remove_all(keys)
         state.key_bytes -= total_key_cost(keys)
+        state.live_bytes -= deletion.live_bytes
         for (account, group), (key_count, size) in deletion.usage_changes.items():
             account.add(group, key_count, size)
         for first, last in deletion.contiguous_ranges:
@@ -624,14 +652,17 @@ class Keyspace:
         self.state.pending.batch.delete_range(start, end)
 
     def write(self) -> None:
-        """Writes the pending batch to RocksDB, atomically with the revision and the consistent
-        index.
+        """Writes the pending batch to RocksDB, atomically with the revision, the consistent index
+        and the totals.
         """
         state = self.state
         pending = state.pending
         batch = pending.batch
         batch.put(REVISION_ROW, U64.pack(state.revision))
         batch.put(CONSISTENT_INDEX_ROW, CONSISTENT_INDEX_STRUCT.pack(*state.consistent_index))
+        totals = self.totals()
+        if totals != state.written_totals:
+            batch.put(TOTALS_ROW, TOTALS_STRUCT.pack(*totals))
         if state.durable_log_position is not None:
             batch.put(
                 DURABLE_LOG_POSITION_ROW,
@@ -645,6 +676,8 @@ class Keyspace:
             self._limit_undelivered_copies()
         pending.clear()
         state.written_key_bytes = state.key_bytes
+        state.written_live_bytes = state.live_bytes
+        state.written_totals = totals
         if self.change_capture is not None:
             self.change_capture.commit()
         self.leases.commit()

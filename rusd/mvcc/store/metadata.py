@@ -14,6 +14,9 @@ CONSISTENT_INDEX_ROW = b"applied"
 REVISION_ROW = b"revision"
 COMPACTED_ROW = b"compacted"
 PHYSICALLY_COMPACTED_ROW = b"swept"
+TOTALS_ROW: Final = b"totals"
+TOTALS_STRUCT: Final = Struct(">qqq")
+"""The number of live keys, the bytes of those keys and their values, and the number of leases."""
 IMPORTED_REVISION_ROW: Final = b"imported"
 DURABLE_LOG_POSITION_ROW: Final = b"logged"
 """The name of the row that stores the last log entry fsynced to this member's WAL.

@@ -23,7 +23,7 @@ from rusd.mvcc.store.metadata import (
 )
 from rusd.mvcc.store.prefix_quotas import PrefixQuotaTable
 from rusd.mvcc.store.range_counts import RangeCounts
-from rusd.mvcc.store.rows import KEY_META_BYTES, KEY_META_STRUCT, NO_LEASE
+from rusd.mvcc.store.rows import KEY_META_BYTES, KEY_META_STRUCT, NO_LEASE, size_in_meta
 from rusd.mvcc.store.sorted_keys import SortedKeys
 
 
@@ -121,9 +121,11 @@ class KeyspaceState:
         If so, a range read must be ready to fetch values from the `events` table.
         """
         keys: list[bytes] = []
+        live_bytes = 0
         for key, value in scan(backend.latest, b"", None):
             keys.append(key)
             meta = self.index.shard(key)[key] = value[:KEY_META_BYTES]
+            live_bytes += size_in_meta(meta)
             if not meta.endswith(NO_LEASE):
                 attach(KEY_META_STRUCT.unpack(meta)[4], key)
             if len(value) == KEY_META_BYTES:
@@ -133,6 +135,11 @@ class KeyspaceState:
         """The `key_cost` of all live keys."""
         self.written_key_bytes = self.key_bytes
         """The same without the pending changes."""
+        self.live_bytes = live_bytes
+        """The total size of the live keys and their values."""
+        self.written_live_bytes = live_bytes
+        self.written_totals = (-1, -1, -1)
+        """What the last `Keyspace.write` has stored in `TOTALS_ROW`."""
         self.quotas = PrefixQuotaTable(backend.state, self.index, self.keys)
         self.range_counts = RangeCounts()
         self.young_cache: dict[bytes, bytes] = {}
@@ -177,7 +184,7 @@ class KeyspaceState:
         """
 
     def __len__(self) -> int:
-        return len(self.keys)
+        return self.keys._len  # `len` would call interpreted code twice for each entry
 
     def free_index(self) -> None:
         """Frees the in-memory key index, once this state is no longer used.
@@ -361,6 +368,7 @@ class KeyspaceState:
         """
         self._rollback_keys()
         self.key_bytes = self.written_key_bytes
+        self.live_bytes = self.written_live_bytes
         self.quotas = PrefixQuotaTable(self.backend.state, self.index, self.keys)
 
     def _rollback_keys(self) -> None:

@@ -205,6 +205,7 @@ class StagedKeyspace:
         self.lessor = Lessor(lambda: 0.0)
         self.lessor.load(scan_prefix(state, ROW_PREFIX))
         self.keyspace = Keyspace(engine.tables, self.lessor)
+        self.keyspace.verify_totals()
         self.epochs = load_epochs(state)
 
     def close(self) -> None:

@@ -1,0 +1,156 @@
+"""Detects a diverged state machine by comparing summaries with the other members (decision 0098).
+
+Each member judges only itself. If a quorum of voters agrees on another summary for the same applied
+index, the member stops as it does for any corruption, and is replaced. Any other difference is only
+reported. The check adds nothing to the log, and an idle cluster that agrees sends nothing.
+"""
+
+import asyncio
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from rusd.maintenance.corruption_check import find_corrupt_members
+from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
+from rusd.mvcc.store.errors import CorruptBackendError
+from rusd.node.linearizable_read import UNCONFIRMED_READ_ERRORS, ReadIndexBatcher
+from rusd.node.replica import Replica
+from rusd.pb import peer_pb2 as pb
+from rusd.peers.errors import PeerCallError, PeerUnreachableError
+from rusd.peers.protocol import PeerMethod, decode_position, encode_position
+from rusd.peers.transport import PeerTransport
+from rusd.raft.history import Relation
+from rusd.runtime.log import Logger
+from rusd.runtime.tasks import PeriodicTask
+from rusd.statemachine.apply import SUMMARY_FIELDS, Applier, StateSummary
+from rusd.storage.quarantine import mark_corrupt
+
+_INTERVAL_S: Final = 1.0
+_PEER_TIMEOUT_S: Final = 3.0
+"""A voter that takes longer is left out of one comparison, so that it does not delay the others."""
+_ADVICE: Final = (
+    "A member that a quorum contradicts stops by itself. Otherwise start all voters, or choose the "
+    "data to keep: see docs/operations/corruption.md"
+)
+
+
+class SummaryChecker:
+    """Compares this member's `StateSummary` with the voters', and serves their SUMMARY requests."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        applier: Applier,
+        reads: ReadIndexBatcher,
+        peers: PeerTransport,
+        data_dir: Path,
+        log: Logger,
+    ) -> None:
+        self._replica = replica
+        self._applier = applier
+        self._membership = applier.membership
+        self._reads = reads
+        self._peers = peers
+        self._data_dir = data_dir
+        self._log = log
+        self._periodic = PeriodicTask(_INTERVAL_S, self.compare, run_at_start=True)
+        self._confirmed: StateSummary | None = None
+        """The latest summary with which all voters have agreed."""
+        self.mismatches: dict[int, str] = {}
+        """How each voter differed from this member when it last responded, by member ID."""
+        peers.register_rpc_handler(PeerMethod.SUMMARY, self._serve_summary)
+
+    def start(self) -> None:
+        """Starts the periodic comparison."""
+        self._periodic.start()
+
+    def stop(self) -> None:
+        """Stops it, and cancels one that is in progress."""
+        self._periodic.stop()
+
+    def findings(self) -> Iterator[Finding]:
+        """Yields a `rusd doctor` finding for each voter that differs from this member."""
+        for mismatch in self.mismatches.values():
+            yield Finding(DoctorCheck.CHECKSUMS, Severity.CRITICAL, mismatch, _ADVICE)
+
+    async def compare(self) -> None:
+        """Compares the current summary, and stops this member if a quorum contradicts it."""
+        index = self._applier.keyspace.consistent_index.position
+        own = self._summary_at(index)
+        if own is None or own == self._confirmed:
+            return
+        local_id = self._membership.local_id
+        voters = {each.ID for each in self._membership.voters}
+        others = sorted(voters - {local_id})
+        commit = encode_position(self._replica.raw.commit_position())
+        request = pb.SummaryRequest(applied_index=index, commit=commit).SerializeToString()
+        responses = await asyncio.gather(*[self._request(each, request) for each in others])
+        summaries = {each: found for each, found in zip(others, responses, strict=True) if found}
+        summaries[local_id] = own
+        shared_fields = min(map(len, summaries.values()))
+        summaries = {each: found[:shared_fields] for each, found in summaries.items()}
+        self._record_mismatches(summaries, others)
+        learners = {local_id} - voters
+        if local_id in find_corrupt_members(summaries, len(others) + 1, learners):
+            self._stop_member()
+        elif all(responses) and not self.mismatches:
+            self._confirmed = own
+
+    def _summary_at(self, index: int) -> StateSummary | None:
+        applied = self._applier.keyspace.consistent_index
+        is_between_entries = not (applied.requests or self._replica.is_applying_large_entry)
+        if index == applied.position and is_between_entries and not self._replica.is_stopped:
+            return self._applier.summary()
+        return self._applier.summary_after(index)
+
+    async def _request(self, member: int, request: bytes) -> StateSummary:
+        """Returns a member's summary, or an empty one if it has none to compare."""
+        try:
+            body = await self._peers.call(member, PeerMethod.SUMMARY, request, _PEER_TIMEOUT_S)
+            return tuple(pb.SummaryResponse.FromString(body).values)
+        except (PeerCallError, PeerUnreachableError, TimeoutError, DecodeError):
+            return ()
+
+    async def _serve_summary(self, _member: int, body: bytes) -> bytes:
+        replica = self._replica
+        try:
+            request = pb.SummaryRequest.FromString(body)
+            commit = decode_position(request.commit)
+            if replica.applied_index < request.applied_index or replica.raw.commit < commit.index:
+                await self._reads.confirm()
+        except (DecodeError, *UNCONFIRMED_READ_ERRORS) as error:
+            raise PeerCallError(str(error) or type(error).__name__) from None
+        has_same_history = replica.raw.compare_position(commit) is Relation.CONTAINS
+        summary = self._summary_at(request.applied_index) if has_same_history else None
+        return pb.SummaryResponse(values=summary).SerializeToString()
+
+    def _record_mismatches(self, summaries: Mapping[int, StateSummary], voters: list[int]) -> None:
+        own = summaries[self._membership.local_id]
+        previous = self.mismatches
+        self.mismatches = {}
+        for member in voters:
+            if summaries.get(member, own) != own:
+                self.mismatches[member] = error = _describe(member, summaries[member], own)
+                if member not in previous:
+                    self._log.error("the members' data differs", error=error, advice=_ADVICE)
+            elif member not in summaries and member in previous:
+                self.mismatches[member] = previous[member]
+
+    def _stop_member(self) -> None:
+        reason = f"a quorum contradicts this member's data: {'; '.join(self.mismatches.values())}"
+        try:
+            mark_corrupt(self._data_dir, reason)
+        except OSError as error:
+            self._log.warn("failed to record the corruption; a restart will forget it", error=error)
+        self._replica.fail(CorruptBackendError(reason))
+
+
+def _describe(member: int, theirs: StateSummary, own: StateSummary) -> str:
+    differences = [
+        f"{name} {their_value} there and {own_value} here"
+        for name, their_value, own_value in zip(SUMMARY_FIELDS, theirs, own, strict=False)
+        if their_value != own_value
+    ]
+    return f"member {member:x} has other data at index {own[0]} ({', '.join(differences)})"
