@@ -10,6 +10,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
 from rusd.api.errors import NO_SPACE
+from rusd.pb.kv_pb2 import Event
 from rusd.pb.rpc_pb2 import (
     Compare,
     DeleteRangeRequest,
@@ -125,7 +126,11 @@ class KVWorkload:
         def on_response(response: bytes | Status) -> None:
             cluster.latencies_s.append(cluster.world.now - sent_at)
             if isinstance(response, bytes):
-                self._check_response(request, method.response.FromString(response), sent_at)
+                parsed: Any = method.response.FromString(response)
+                self._check_response(request, parsed, sent_at)
+                rate = 0 if isinstance(request, RangeRequest) else cluster.schedule.compaction_rate
+                if rate and cluster.world.rng.random() < rate and not cluster.is_healed:
+                    cluster.compact_at(member, parsed.header.revision)
                 if isinstance(request, PutRequest):
                     cluster.check_overdue_leases(member, sent_at)
                 elif self._is_read_only and member.member is not None:
@@ -166,10 +171,9 @@ _PROGRESS_REQUEST: Final = WatchRequest(progress_request=WatchProgressRequest())
 class WatchWorkload:
     """A client that watches a key range and checks that it gets every event once and in order.
 
-    The check also covers reconnections to other members.
+    The check also covers reconnections to other members. A compaction may cancel it, or cost it a
+    previous value, only if it was not up to date.
     """
-
-    congested = False
 
     def __init__(
         self,
@@ -179,8 +183,16 @@ class WatchWorkload:
         end: bytes,
         *,
         reconnect_rate: float = 0.02,
+        prev_kv: bool = False,
+        is_slow: bool = False,
     ) -> None:
-        """`reconnect_rate` is the probability of a needless reconnection in each half second."""
+        """`reconnect_rate` is the probability of a needless reconnection in each half second. A
+        client that `is_slow` does not read for half of the time.
+        """
+        self._prev_kv = prev_kv
+        self._is_slow = is_slow
+        self._snapshots_at_progress: int | None = None
+        """How many snapshots the member had installed at this stream's last progress response."""
         self._reconnect_rate = reconnect_rate
         self._cluster = cluster
         self.name = name
@@ -199,8 +211,8 @@ class WatchWorkload:
             cluster.world.call_later(0.3, self.connect)
             return
         self._generation += 1
-        self._stream = None
-        receiver = _StreamReceiver(self, self._generation)
+        self._stream = self._snapshots_at_progress = None
+        receiver = self._receiver = _StreamReceiver(self, self._generation)
         self._member = member
         self._machine = member.machine
         cluster.trace(self.name, "watches at", member, "from", self.next_revision)
@@ -209,6 +221,7 @@ class WatchWorkload:
             range_end=self._end,
             start_revision=self.next_revision,
             progress_notify=True,
+            prev_kv=self._prev_kv,
         )
 
         def open_stream() -> None:
@@ -233,7 +246,25 @@ class WatchWorkload:
             self._generation += 1
             world.call_later(world.rng.random(), self.connect)
         else:
+            if self._is_slow and self._stream is not None:
+                self._receiver.congested = world.rng.random() < 0.5 and not self._cluster.is_healed
+                self._machine.post(self._stream.notify_writable)
             world.call_later(0.5, self._poll_connection, generation)
+
+    @property
+    def _is_up_to_date(self) -> bool:
+        """Whether it keeps reading, and no snapshot has skipped events since it had them all."""
+        keyspace = self._member.opened.storage.keyspace
+        return not self._is_slow and self._snapshots_at_progress == keyspace.installed_snapshots
+
+    def _check_and_clear_prev_kv(self, event: Event) -> None:
+        revision = event.kv.mod_revision
+        expected = self._cluster.history.key_at(event.kv.key, revision - 1)
+        found = event.prev_kv if event.HasField("prev_kv") else None
+        is_compacted = revision <= self._member.opened.storage.keyspace.compacted_revision
+        is_excused = found is None and is_compacted and not self._is_up_to_date
+        require(found == expected or is_excused, self.name, "gets", event, "after", expected)
+        event.ClearField("prev_kv")
 
     def on_message(self, generation: int, data: bytes) -> None:
         """Checks a watch response. One without events asserts that none exist up to its
@@ -247,7 +278,7 @@ class WatchWorkload:
             return
         if response.canceled:
             require(
-                response.compact_revision > self.next_revision,
+                response.compact_revision > self.next_revision and not self._is_up_to_date,
                 self.name,
                 "was cancelled:",
                 response,
@@ -259,6 +290,10 @@ class WatchWorkload:
         # The entry with the last of these events may still be applying a long request.
         cluster.observe(self._member)
         events = list(response.events)
+        if not events:
+            self._snapshots_at_progress = self._member.opened.storage.keyspace.installed_snapshots
+        for event in events if self._prev_kv else ():
+            self._check_and_clear_prev_kv(event)
         last = events[-1].kv.mod_revision if events else response.header.revision
         expected = [
             change.event

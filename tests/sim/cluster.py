@@ -10,6 +10,7 @@ Other runs end on hardware that stays slow (`slowness.py`).
 from __future__ import annotations
 
 import errno
+import itertools
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass, replace
@@ -20,11 +21,15 @@ from typing import Any, Final
 from rusd.maintenance.archive_status import recovery_point_age
 from rusd.mvcc.store.backend import scan
 from rusd.mvcc.store.hashing import hash_history
+from rusd.mvcc.store.keyspace import Keyspace
+from rusd.mvcc.watch import hub, watch_events
 from rusd.node.after_entry import AfterEntryPhase
 from rusd.pb.kv_pb2 import KeyValue
 from rusd.pb.rpc_pb2 import CompactionRequest, MoveLeaderRequest, PutRequest
 from rusd.runtime import replicated_rules as rules
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
+from rusd.runtime.steps import ITERATION_BUDGET_S
+from rusd.server import storage
 from rusd.server.member import Member
 from rusd.storage.engine import Engine
 from rusd.storage.format_version import ensure_format
@@ -62,12 +67,21 @@ _UNDIALABLE_RUN_PERIOD: Final = 4
 """In one of this many runs, the first member accepts no inbound peer connections."""
 _QUOTA_SLACK_BYTES: Final = 20_000
 """The amount by which the data may exceed the quota, before and after the NOSPACE alarm."""
-_SMALL_LIMITS: Final[tuple[Patch, ...]] = (
-    (rules, "MAX_SMALL_REQUEST_KEYS", 3),
-    (rules, "STAGED_KEYS_PER_STEP", 2),
-    *FAST_ARCHIVE_PATCHES,
+_SMALL_LIMITS: Final = (
+    (rules, "MAX_SMALL_REQUEST_KEYS", (1, 2, 3)),
+    (rules, "MAX_UNPREPARED_KEYS", (0, 1, 3)),
+    (rules, "STAGED_KEYS_PER_STEP", (2, 5)),
+    (rules, "MAX_BLOCK_KEYS", (1, 3)),
+    (hub, "_WATCHERS_PER_STEP", (1, 4, 256)),
+    (hub, "_MAX_QUEUED_BYTES", (300, 3000, 1 << 20)),
+    (watch_events, "_MAX_CHUNK_BYTES", (10, 1000)),
+    (watch_events, "_MAX_PREV_KV_BYTES", (100, 1 << 20)),
+    (watch_events, "_MAX_RECENT_EVENTS_BYTES", (500, 5000, 1 << 20)),
+    (watch_events, "_HISTORY_BATCH_REVISIONS", (16, 512)),
 )
-"""Patches that shrink production limits. With them, a range delete takes several steps."""
+"""Production limits, and the values from which a seed draws them. With these, a few keys take the
+paths of bulk deletes, queued broadcasts and catching up from the backend.
+"""
 
 _EXPECTED_ERROR_PREFIXES: Final = ("the WAL's disk is full",)
 """The prefixes of the error messages that a member may log."""
@@ -129,6 +143,8 @@ class Schedule:
     """The fault kinds to draw from. A kind's weight is the number of times it is listed."""
     readers: int = 0
     """Clients that make only linearizable reads, at the writers' pace."""
+    compaction_rate: float = 0.0
+    """The share of writes after which their client compacts the whole history."""
     read_replicas: int = 0
     """Members that join with --read-replica, in addition to `members`."""
     read_s: float = 0.0
@@ -195,7 +211,7 @@ def draw_schedule(rng: Random) -> Schedule:
         writers=writers,
         client_pause_s=seconds * writers / rng.choice((200, 500, 1500)),
         client_timeout_s=rng.choice((0.2, 1.0, 10.0)),
-        watchers=rng.randint(0, 4),
+        watchers=rng.choice((0, 1, 2, 4, 24)),
         lease_clients=rng.randint(0, 6),
         lease_ttls_s=rng.choice(((2, 2, 5, 20), (12, 20))),
         latency_s=rng.choice((0.0002, 0.001, 0.02)),
@@ -220,7 +236,16 @@ def draw_schedule(rng: Random) -> Schedule:
         read_replicas=int(rng.random() < 0.3),
         read_s=rng.choice((0.0, 0.0, 0.0, 0.002)),
         has_lasting_slowness=rng.random() < 0.2,
+        compaction_rate=rng.choice((0.0, 0.0, 0.1, 0.5)),
     )
+
+
+def _create_busy_hub(cost: float, keyspace: Keyspace, now: Callable[[], float]) -> hub.WatchHub:
+    """Returns a hub whose every step takes the share `cost` of an event loop iteration. Simulated
+    time stands still while a member computes, so a broadcast would otherwise never yield.
+    """
+    spent_s = itertools.count(step=cost * ITERATION_BUDGET_S)
+    return hub.WatchHub(keyspace, lambda: now() + next(spent_s))
 
 
 class SimulatedCluster(ClusterTestbed):
@@ -282,7 +307,12 @@ class SimulatedCluster(ClusterTestbed):
     # The run.
 
     def patches(self) -> list[Patch]:
-        limits = [*super().patches(), *_SMALL_LIMITS] if self.schedule.has_small_limits else []
+        limits: list[Patch] = []
+        if self.schedule.has_small_limits:
+            rng = Random(self.seed)
+            limits += [(owner, name, rng.choice(values)) for owner, name, values in _SMALL_LIMITS]
+            limits += [*super().patches(), *FAST_ARCHIVE_PATCHES]
+            limits.append((storage, "WatchHub", partial(_create_busy_hub, rng.choice((0.3, 2.0)))))
         limits.append((rules, "QUOTA_KEYS_PER_COUNT", 2))
         limits.append(slow_open_patch(self.world))
         if self.schedule.read_s:
@@ -497,7 +527,11 @@ class SimulatedCluster(ClusterTestbed):
             world.call_later(world.rng.random(), PrefixQuotaWorkload(self).send_next_request)
         self._watchers = [
             WatchWorkload(
-                self, f"watcher{number}", *world.rng.choice(((b"\0", b"\xff"), KEYS[1:3]))
+                self,
+                f"watcher{number}",
+                *world.rng.choice(((b"\0", b"\xff"), KEYS[1:3])),
+                prev_kv=number % 2 == 1,
+                is_slow=number % 3 == 2,
             )
             for number in range(schedule.watchers)
         ]
@@ -758,10 +792,12 @@ class SimulatedCluster(ClusterTestbed):
 
     def _compact(self, member: SimulatedMember, _seconds: float) -> None:
         if member.is_serving and self.history.revision > 2:
-            revision = self.world.rng.randint(1, self.history.revision)
-            self._send_request(
-                member, "/etcdserverpb.KV/Compact", CompactionRequest(revision=revision)
-            )
+            self.compact_at(member, self.world.rng.randint(1, self.history.revision))
+
+    def compact_at(self, member: SimulatedMember, revision: int) -> None:
+        """Requests a compaction, without waiting for it."""
+        self.count("compactions")
+        self._send_request(member, "/etcdserverpb.KV/Compact", CompactionRequest(revision=revision))
 
     def _send_request(self, member: SimulatedMember, path: str, request: Any) -> None:
         def on_response(response: bytes | Status) -> None:

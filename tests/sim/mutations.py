@@ -8,6 +8,7 @@ from typing import Final
 
 from rusd.api.audit.auditor import Auditor
 from rusd.auth.store import AuthStore
+from rusd.maintenance.compactor import Compactor
 from rusd.maintenance.disk_full import DiskFullHandler
 from rusd.maintenance.space_quota import SpaceQuotaMonitor
 from rusd.membership.upgrade_finalizer import UpgradeFinalizer
@@ -36,6 +37,12 @@ MUTATIONS: Final[dict[str, FunctionMutation]] = {
         "_success_fields(revision)",
         "_success_fields(revision - 1)",
         "all-features",
+    ),
+    "compact-before-the-broadcast": FunctionMutation(
+        Compactor._batches,
+        "self._watchers.needs_events_up_to(revision)",
+        "False",
+        "watches-across-compactions",
     ),
     "promise-before-the-sync": FunctionMutation(
         Replica._handle_ready,

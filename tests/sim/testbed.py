@@ -71,6 +71,9 @@ _BUG_LOG_FRAGMENTS: Final = (
     "an archive task failed",
     "call of remote peer failed",
     "unhandled exception",
+    # No simulated fault lets a state machine diverge unnoticed by checksums.
+    "the members' data differs",
+    "but was written with",
 )
 _CLIENT_BASE_PORT = 3000
 _PEER_BASE_PORT = 2000

@@ -30,15 +30,15 @@ Values may be large and not cached.
 
 
 def compact_physically(
-    keyspace: Keyspace, max_events: int = EVENTS_PER_STEP, revision: int | None = None
+    keyspace: Keyspace, max_events: int = EVENTS_PER_STEP, up_to: int | None = None
 ) -> Iterator[int]:
     """Physically compacts the backend, `max_events` per step.
 
-    It goes up to `revision`, by default the compacted revision.
+    It goes to the revision `up_to`, by default the compacted revision.
     Yields the number of events visited in each step but the last.
     """
     backend = keyspace.backend
-    target_revision = keyspace.compacted_revision if revision is None else revision
+    target_revision = keyspace.compacted_revision if up_to is None else up_to
     keyspace.state.oldest_complete_revision = target_revision
     row = REVISION_STRUCT.pack(max(0, keyspace.physically_compacted_revision), 0)
     end = REVISION_STRUCT.pack(target_revision + 1, 0)

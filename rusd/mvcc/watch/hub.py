@@ -48,7 +48,8 @@ from rusd.mvcc.watch.watch_events import (
 )
 from rusd.runtime.steps import LoopShare, Steps
 
-_WATCHERS_PER_STEP: Final = 256
+# The sizes without Final are lowered by the simulation, also where it is compiled.
+_WATCHERS_PER_STEP = 256
 """How many watchers get their events between two checks of whether to yield to the event loop."""
 _REMOVED_REVISION: Final = 1 << 64
 """The `next_revision` of a removed watcher, which makes a delivery in progress skip it."""
@@ -57,7 +58,7 @@ _MAX_GROUP_LOOKUPS: Final = 2000
 
 Beyond it, every watched range is checked instead, which can be done incrementally.
 """
-_MAX_QUEUED_BYTES: Final = 16 << 20
+_MAX_QUEUED_BYTES = 16 << 20
 """The most bytes of events that may queue up while an earlier batch is still being sent to
 watchers.
 

@@ -23,14 +23,15 @@ from rusd.mvcc.store.state import KeyChange
 from rusd.mvcc.store.tombstone_blocks import scan_events
 from rusd.runtime.steps import Steps, TimeSlice
 
-_MAX_CHUNK_BYTES: Final = 512 << 10
+# The sizes without Final are lowered by the simulation, also where it is compiled.
+_MAX_CHUNK_BYTES = 512 << 10
 """The target size of the events in one WatchResponse. A response ends with the first transaction
 that exceeds it.
 """
-_MAX_PREV_KV_BYTES: Final = 16 << 20
+_MAX_PREV_KV_BYTES = 16 << 20
 """How many bytes of events with previous values are encoded at once, if they can be split."""
-_MAX_RECENT_EVENTS_BYTES: Final = 16 << 20
-_HISTORY_BATCH_REVISIONS: Final = 512
+_MAX_RECENT_EVENTS_BYTES = 16 << 20
+_HISTORY_BATCH_REVISIONS = 512
 """The number of revisions at which a batch of past events, kept for unsynced watchers to catch up
 from, is full.
 """

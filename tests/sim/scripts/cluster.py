@@ -306,6 +306,32 @@ class ClusterScripts(SimulatedCluster):
         self.expect(self.history.revision == 2, "the watch's first revision is the current one")
         self._watch(member)
 
+    @script("compact-before-the-broadcast", members=1, loop_interval_s=0.03)
+    def compaction_while_a_bulk_delete_is_queued(self) -> None:
+        (member,) = self._roles()
+        for key in KEYS:
+            self._send(member, PutRequest(key=key, value=key))
+        self._put(member)
+        self.pinned_member = member
+        for number in range(200):  # distinct ranges make a broadcast long
+            end = b"\xff%d" % number
+            self._watchers.append(WatchWorkload(self, "watcher", b"\0", end, reconnect_rate=0.0))
+            self._watchers[-1].connect()
+        self.wait_for(
+            lambda: all(each.next_revision > self.history.revision for each in self._watchers),
+            "the watches are synced",
+        )
+        storage = member.opened.storage
+        revision = self.history.revision
+        self._send(member, DeleteRangeRequest(key=KEYS[0], range_end=KEYS[5]))
+        self.wait_for(lambda: storage.watchers.is_broadcasting, "a broadcast is in progress")
+        self._send(member, DeleteRangeRequest(key=KEYS[5], range_end=b"\xff"))
+        self._put(member)
+        self.compact_at(member, revision + 3)
+        self.wait_for(lambda: storage.keyspace.compacted_revision > 0, "it is compacted")
+        self.expect(storage.watchers.synced_revision == revision, "the second delete is queued")
+        self.wait_for(lambda: storage.watchers.synced_revision == revision + 3, "it is delivered")
+
     @script("keep-expiries-of-an-earlier-leader")
     def failover_with_queued_lease_expiry(self) -> None:
         old = self._roles()[0]
