@@ -322,11 +322,11 @@ groups:
           runbook: docs/operations/runbooks.md#memberblocked
 
       - alert: DataCorruption
-        expr: rusd_checksum_failures_total > 0
+        expr: rusd_checksum_failures_total > 0 or rusd_mismatched_members > 0
         labels:
           severity: critical
         annotations:
-          summary: '{{ $labels.instance }} found corrupt data on its disk'
+          summary: '{{ $labels.instance }} found corrupt data'
           runbook: docs/operations/runbooks.md#datacorruption
 
       - alert: DatabaseBackgroundErrors

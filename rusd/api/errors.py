@@ -129,10 +129,11 @@ NO_ARCHIVE: Final = Status(
 )
 UNKNOWN_TIME: Final = Status(
     Code.OUT_OF_RANGE,
-    "rusd: this member knows the times of revisions since {}: give a later time, or a revision",
+    "rusd: this member does not know which revision was current {}: use another member, or give"
+    " another time or a revision",
 )
-"""The error for a query by a time that is earlier than this member's records of revision times.
-`status_of` inserts the earliest known time into the message.
+"""The error for a query by a time at which this member did not exist, was down or was behind.
+`status_of` inserts that period into the message.
 """
 
 TOO_MANY_WATCHERS: Final = Status(

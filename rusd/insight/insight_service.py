@@ -305,9 +305,7 @@ class InsightService:
         try:
             return self._resolve_revision(point)
         except UnknownTimeError:
-            if self._revision_times.time_of(
-                _INITIAL_REVISION + 1
-            ):  # then the times of all writes are known
+            if self._revision_times.is_before_first_write(point.time):
                 return _INITIAL_REVISION
             raise
 
@@ -331,7 +329,7 @@ class InsightService:
 
     def _resolve_revision(self, point: pb.Moment) -> int:
         """Returns the revision for `point`, which holds either a time or a revision (0 for the
-        current one). Raises UnknownTimeError if the time is too old to be mapped.
+        current one). Raises UnknownTimeError if this member does not know that time.
         """
         if point.WhichOneof("moment") == "time":
             return self._revision_times.revision_at(point.time)

@@ -15,7 +15,6 @@ from rusd.config.url import Url
 from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity, display_name
 from rusd.maintenance.revision_times import RevisionTimeIndex
 from rusd.maintenance.space_quota import NEAR_QUOTA_FRACTION, SpaceQuotaMonitor
-from rusd.mvcc.store.errors import UnknownTimeError
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.node.divergence import divergence_advice as divergence_remedy
 from rusd.node.divergence import divergence_reason
@@ -140,14 +139,10 @@ def check_compaction(
     if keyspace.compacted_revision <= 0:
         evidence = "no client has ever compacted"
     else:
-        try:
-            if (
-                times.revision_at(int(now()) - _MAX_UNCOMPACTED_AGE_S)
-                <= keyspace.compacted_revision
-            ):
-                return
-        except UnknownTimeError:
-            return  # this member's data is less than a day old
+        if not times.was_applied_by(
+            keyspace.compacted_revision + 1, int(now()) - _MAX_UNCOMPACTED_AGE_S
+        ):
+            return
         evidence = "no client has compacted the revisions that are older than a day"
     yield Finding(
         DoctorCheck.COMPACTION,

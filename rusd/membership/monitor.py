@@ -481,7 +481,7 @@ class HistoryMonitor:
             is_corrupt=self._health.corruption_reporter.found,
             revision=keyspace.revision,
             keys=keyspace.key_count,
-            last_write_time=self._health.revision_times.time_of(keyspace.revision),
+            last_write_time=self._health.revision_times.applied_at(keyspace.revision),
             superseded=self._resolutions.superseded(),
             last_term=last_term,
             last_index=last_index,

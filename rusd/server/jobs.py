@@ -82,11 +82,15 @@ class BackgroundJobs:
         storage: Storage,
         consensus: Consensus,
         keyring: "Keyring | None",
+        copied_until: Callable[[], float],
         shutdown_callbacks: ShutdownCallbacks,
         environment: Environment,
         log: Logger,
     ) -> None:
-        """`keyring` has the keys that encrypt the archive."""
+        """`keyring` has the keys that encrypt the archive. While another cluster is the primary,
+        `copied_until` returns the Unix time up to which this member has that cluster's writes.
+        """
+        self._copied_until = copied_until
         self._config = config
         self._role = storage.role
         self._had_complete_copy = storage.role.has_complete_copy
@@ -219,9 +223,10 @@ class BackgroundJobs:
             self._log,
         )
         self.revision_times = RevisionTimeIndex(
-            Path(config.data_dir, "member", "times"),
+            Path(config.data_dir, "member", "revision-times"),
             storage.keyspace,
             storage.executor,
+            partial(self._catch_up, consensus),
             self._environment.time,
         )
         self.disk_stall_monitor = DiskStallMonitor(
@@ -332,7 +337,6 @@ class BackgroundJobs:
         self, config: Config, storage: Storage, consensus: Consensus
     ) -> list[BackgroundJob]:
         return [
-            self.revision_times,
             consensus.leadership,
             self.disk_stall_monitor,
             self.scrubber,
@@ -371,6 +375,7 @@ class BackgroundJobs:
 
         Raises HashMismatchWithPeersError if the initial corruption check fails.
         """
+        self._start_and_register_job(self.revision_times)
         if self._space_quota_recovery is not None:
             self._start_and_register_job(self._space_quota_recovery)
         if INITIAL_CORRUPT_CHECK in self._config.feature_gates:
@@ -394,6 +399,19 @@ class BackgroundJobs:
         self.compactor.stop()  # not earlier: draining requests may wait for a physical compaction
         await self.scrubber.close()
         await self._identity_file.close()
+
+    def _catch_up(self, consensus: Consensus, done: Callable[[float], None]) -> None:
+        """Calls `done` with a recent Unix time once all earlier writes are applied, if ever."""
+        started_at = self._environment.time()
+
+        def on_read_index(error: Exception | None) -> None:
+            if error is None:
+                done(started_at if self._role.is_writable else self._copied_until())
+
+        if consensus.read_barrier.is_open:
+            done(started_at)
+        elif consensus.replica.leader:
+            consensus.read_index.wait(on_read_index)
 
     def _forget_seeding_times(self) -> None:
         """Keeps the time of a standby's seeding from being shown as that of the seeded writes."""

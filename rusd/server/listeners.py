@@ -176,7 +176,7 @@ class Listeners:
                 jobs.defragmenter,
                 services.snapshot,
             ),
-            *corruption_families(storage.corruption_reporter, jobs.scrubber),
+            *corruption_families(storage.corruption_reporter, jobs.scrubber, jobs.summary_checker),
             *membership_families(jobs.history_monitor, consensus.replica),
             *archive_families(jobs.archiver),
             *standby_families(member.standby),

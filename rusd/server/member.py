@@ -185,6 +185,7 @@ class Member:
                 storage,
                 consensus,
                 keyring,
+                standby.monitor.copied_until,
                 shutdown_callbacks,
                 peer_environment,
                 log,

@@ -134,6 +134,8 @@ class RemoteMonitor:
         self._is_failing = False
         self._unreached: deque[_LagSample] = deque()
         """Observed revisions that this member lacks, each with the time when it was first seen."""
+        self._primary_revisions: deque[_LagSample] = deque(maxlen=_MAX_LAG_SAMPLES)
+        """The source's revisions while it was the primary, each with a Unix time just before."""
 
     def close(self) -> None:
         """Closes the connection, and forgets the observations."""
@@ -171,6 +173,7 @@ class RemoteMonitor:
         context = self._context
         cluster = self._current_cluster()
         copied = context.keyspace.revision if context.role.is_standby else 0
+        started_at = context.environment.time()
         try:
             source = await cluster.observe(
                 with_auth, partial(check_history, context.state(), copied)
@@ -185,6 +188,8 @@ class RemoteMonitor:
             cluster.close()
             raise StandbyError("the source's endpoints have changed")
         self.latest = source
+        if context.role.is_standby and not why_not_primary(context.role.state, source):
+            self._primary_revisions.append(_LagSample(source.revision, started_at))
         self._responded_at = self._now()
         self._is_failing = False
         self._is_rejected = False
@@ -233,6 +238,12 @@ class RemoteMonitor:
         for callback in self.on_observed:
             callback()
         self._context.wake()
+
+    def copied_until(self) -> float:
+        """Returns a Unix time up to which this standby has all writes of its source, or 0."""
+        own = self._context.keyspace.revision
+        samples = reversed(self._primary_revisions)
+        return next((each.seen_at for each in samples if each.revision <= own), 0.0)
 
     def _drop_reached(self) -> None:
         while self._unreached and self._unreached[0].revision <= self._context.keyspace.revision:

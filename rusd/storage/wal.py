@@ -784,7 +784,7 @@ def _read_segment(path: Path) -> bytes:
             if magic != _MAGIC:
                 break
             end = min(size, end + _FRAME_HEADER.size + length)
-        zeros = bytes(_SPAN_BYTES)
+        zeros = bytes(_ZERO_FILL_EXTENT_BYTES)
         for offset in range(end, size, len(zeros)):
             if not zeros.startswith(_read_exactly(file, offset, min(len(zeros), size - offset))):
                 return _read_exactly(file, 0, size)

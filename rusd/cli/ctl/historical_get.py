@@ -24,7 +24,10 @@ ARCHIVE_QUERY_TIMEOUT_S: Final = 1800.0
 """Timeout for a request that a member serves from the backup archive, used instead of
 --command-timeout.
 """
-_HISTORY_UNAVAILABLE_ERRORS: Final = "has been compacted", "knows the times of revisions since"
+_HISTORY_UNAVAILABLE_ERRORS: Final = (
+    "has been compacted",
+    "does not know which revision was current",
+)
 _NO_ARCHIVE_ERROR: Final = "has no archive"
 _NO_ARCHIVE_ADVICE: Final = (
     "Reading compacted history needs an archive (`rusd --archive-url`). Alternatively, restore a "

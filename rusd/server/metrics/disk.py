@@ -7,6 +7,7 @@ from typing import Final
 from rusd.api.snapshot import SnapshotService
 from rusd.maintenance.defrag import Defragmenter
 from rusd.maintenance.scrub import Scrubber
+from rusd.maintenance.summary_check import SummaryChecker
 from rusd.node.error_reporter import CorruptionReporter
 from rusd.server.metrics.family import MetricFamily, MetricReading, counter, gauge, histogram
 from rusd.statemachine.apply import Applier
@@ -140,14 +141,19 @@ def disk_families(
 
 
 def corruption_families(
-    corruption_reporter: CorruptionReporter, scrubber: Scrubber
+    corruption_reporter: CorruptionReporter, scrubber: Scrubber, summaries: SummaryChecker
 ) -> list[MetricFamily]:
-    """Returns the metrics of checksum failures and of the background scrub."""
+    """Returns the metrics of checksum failures, of differing members, and of the scrub."""
     return [
         counter(
             "rusd_checksum_failures_total",
             "Reads, compactions and scrubs that found corrupt data in the member's database.",
             lambda: corruption_reporter.count,
+        ),
+        gauge(
+            "rusd_mismatched_members",
+            "Voters whose data differed from this member's at the same applied index.",
+            lambda: len(summaries.mismatches),
         ),
         gauge(
             "rusd_scrub_last_success_timestamp_seconds",

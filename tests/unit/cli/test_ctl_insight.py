@@ -179,7 +179,7 @@ def test_history_and_diff_show_past_revisions(member: Member, client: CtlClient)
     ago = run_ctl(member, "diff", "--from=1999-12-31T23:59", "--keys-only", "/h/")
     assert ago.output == "added    /h/b\n", "then there was no key"
     early = run_ctl(member, "restore", "--at=1999-12-31T23:59")
-    known = re.search("since (.*Z): give a later time, or a revision$", early.stderr, re.M)
+    known = re.search("before (.*Z): use another member, or give another", early.stderr, re.M)
     assert known, early.stderr
     assert run_ctl(member, "diff", f"--from={known[1]}", "/h/").exit_code == 0
     run_ctl(member, "compact", str(first + 1))
