@@ -65,5 +65,5 @@ jobs:
       - run: make docs
       - run: apt-get install -y -qq default-jre-headless  # for TLC
         if: inputs.soak
-      - run: npm install --global azurite && make soak MINUTES=5 CHAOS_MINUTES=20 CHAOS_MB=50 SOAK_RUNS=10 CALLS=200000  # a job gets six hours
+      - run: npm install --global azurite && make soak MINUTES=5 CHAOS_MINUTES=20 CHAOS_MB=50 SOAK_RUNS=10 CALLS=200000 FAULTS_ARGS=--minutes=2  # a job gets six hours
         if: inputs.soak

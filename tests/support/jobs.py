@@ -23,7 +23,7 @@ import click
 
 from tests.support.long_checks import FILTERS, WHOLE_RUN_SIZES, JobResult, ResultsPage
 
-_IMPLICIT_PARAMETERS: Final = {"CI", "MYPYC_OPT_LEVEL", "TLA2TOOLS", *FILTERS} - {"MUTATIONS"}
+_IMPLICIT_PARAMETERS: Final = {"CI", "MYPYC_OPT_LEVEL", "TLA2TOOLS", *FILTERS} - {"FAULTS_ARGS", "MUTATIONS"}
 """The variables that change what a job checks, although its command does not name them."""
 
 
@@ -126,6 +126,11 @@ SOAK: Final = {
     "fuzz-memory": Job(
         "pytest -n0 tests/fuzz/test_memory_bound.py --seed $SEED",
         checks="a member's memory limit, under random floods of requests",
+    ),
+    "disk-faults": Job(
+        "python -m tests.faults --seed $SEED $FAULTS_ARGS",
+        ("cc",),
+        checks="a failure of each file system call, and a crash after it",
     ),
     "cluster-faults": Job(
         f"{_CHAOS} --minutes $MINUTES --seed $SEED",

@@ -15,8 +15,8 @@ WHOLE_RUN_SIZES: Final = {
 }  # fmt: skip
 """The defaults of the variables that set a job's length. A run with less is shortened."""
 FILTERS: Final = {
-    "IMAGE_ARGS", "KUBERNETES_ARGS", "MUTATIONS", "PYTEST_ADDOPTS", "RUSD_COMPILE", "STORES",
-    "SUITES_ARGS",
+    "FAULTS_ARGS", "IMAGE_ARGS", "KUBERNETES_ARGS", "MUTATIONS", "PYTEST_ADDOPTS", "RUSD_COMPILE",
+    "STORES", "SUITES_ARGS",
 }  # fmt: skip
 """The variables that can leave out a part of a job. A run with any of them is filtered."""
 _PAGE: Final = "docs/long-checks.md"

@@ -1,0 +1,1 @@
+"""Fails each file system call of real members in turn, and crashes them after it."""

@@ -1,0 +1,51 @@
+"""Fails each file system call of the given scenarios, or of all: `python -m tests.faults`."""
+
+import os
+import sys
+import time
+from concurrent.futures import ProcessPoolExecutor, as_completed
+
+import click
+
+from tests.faults.runner import Selection, explore
+from tests.faults.scenarios import SCENARIOS
+
+
+@click.command(help=__doc__)
+@click.argument("scenarios", nargs=-1, type=click.Choice(list(SCENARIOS)))
+@click.option("--seed", default=int(time.time()), help="Determines the order of the points.")
+@click.option("--only", default="", help="A regular expression, such as '^EIO at read .*sst #3$'.")
+@click.option("--sample", type=int, help="Try only so many points of each scenario.")
+@click.option("--minutes", default=float("inf"), help="Stop each scenario after this time.")
+@click.option("--max-violations", type=int, help="Stop a scenario after so many.")
+@click.option("--jobs", default=2 * (os.cpu_count() or 1), help="Scenarios to run at once.")
+def main(
+    scenarios: tuple[str, ...],
+    seed: int,
+    only: str,
+    sample: int | None,
+    minutes: float,
+    max_violations: int | None,
+    jobs: int,
+) -> None:
+    print(f"seed {seed}", flush=True)
+    os.environ.setdefault("GRPC_VERBOSITY", "NONE")
+    selection = Selection(seed, only, sample, 60 * minutes, max_violations)
+    has_failed = False
+    with ProcessPoolExecutor(jobs, max_tasks_per_child=1) as pool:
+        runs = {pool.submit(explore, name, selection): name for name in scenarios or SCENARIOS}
+        for run in as_completed(runs):
+            report = run.result()
+            print(
+                f"{runs[run]}: {report.calls} calls; tried {report.tried} of {report.points} "
+                f"points, {report.unreached} not reached; {len(report.violations)} violations",
+                *report.violations,
+                sep="\n  ",
+                flush=True,
+            )
+            has_failed |= bool(report.violations)
+    sys.exit(has_failed)
+
+
+if __name__ == "__main__":
+    main()
