@@ -29,6 +29,8 @@ class SourceMutation:
 
 _STARTUP: Final = "tests/unit/node/test_startup_guards.py"
 _STARTUP_SLOW: Final = "tests/integration/cluster/test_startup_guards.py"
+_FAULTS: Final = "tests/faults/test_faults.py::test_member_survives_the_faults_of_past_bugs"
+_SUMMARY: Final = "tests/unit/maintenance/test_summary_check.py"
 _DECISION: Final = "tests/unit/membership/test_decision.py"
 _CONFLICTS: Final = "tests/unit/membership/test_conflicts.py"
 _HISTORY: Final = "tests/unit/raft/test_history.py"
@@ -113,13 +115,13 @@ MUTATIONS: Final = {
     ),
     "restore-deletes-other-wal": SourceMutation(
         "storage/restore_staging.py",
-        "staging.exists() and _is_new",
+        "exists(staging) and _is_new",
         "_is_new",
         ("tests/unit/storage/test_restore_staging.py",),
     ),
     "starts-on-killed-restore": SourceMutation(
         "storage/restore_staging.py",
-        'staging.exists() and not (data_dir / "member").exists()',
+        'exists(staging) and not exists(data_dir / "member")',
         "False",
         ("tests/unit/storage/test_restore_staging.py",),
     ),
@@ -576,9 +578,76 @@ MUTATIONS: Final = {
     ),
     "store-rename-overwrites": SourceMutation(
         "archive/objectstore/directory.py",
-        "if os.access(leaf, os.F_OK, dir_fd=directory):",
-        "if False:",
+        "raise FileExistsError",
+        "_rename(temporary, directory, leaf)",
         (f"{_DIRECTORY}::test_create_without_hard_links",),
+    ),
+    # Failed reads and diverged state machines.
+    "scan-ends-at-an-error": SourceMutation(
+        "mvcc/store/backend.py",
+        "        advance()\n    _raise_if_cursor_failed(cursor)",
+        "        advance()",
+        (f"{_FAULTS}[scan]",),
+    ),
+    "wal-ends-where-a-seek-fails": SourceMutation(
+        "storage/wal.py",
+        "        size = os.fstat(file.fileno()).st_size\n",
+        "        size = 0\n        with suppress(OSError): size = file.seek(0, os.SEEK_HOLE)\n",
+        (f"{_FAULTS}[optional-calls]",),
+    ),
+    "commit-index-before-the-snapshot": SourceMutation(
+        "node/replica.py",
+        "hard_state._replace(commit=wal.hard_state.commit)",
+        "hard_state",
+        (f"{_FAULTS}[commit-before-snapshot]",),
+    ),
+    "starts-with-missing-keys": SourceMutation(
+        "node/recovery.py",
+        "keyspace.verify_totals()",
+        "pass",
+        ("tests/unit/node/test_recovery.py",),
+    ),
+    "keeps-staged-tombstones": SourceMutation(
+        "node/recovery.py",
+        "keyspace.discard_staged_deletes()",
+        "pass",
+        ("tests/unit/node/test_recovery.py",),
+    ),
+    "stops-without-an-agreeing-quorum": SourceMutation(
+        "maintenance/summary_check.py",
+        "if local_id in find_corrupt",
+        "if find_corrupt",
+        (_SUMMARY,),
+    ),
+    "compares-other-histories": SourceMutation(
+        "maintenance/summary_check.py", " if has_same_history else None", "", (_SUMMARY,)
+    ),
+    "forgets-a-contradiction": SourceMutation(
+        "maintenance/summary_check.py", "mark_corrupt(self._data_dir, reason)", "pass", (_SUMMARY,)
+    ),
+    "transient-error-is-corruption": SourceMutation(
+        "maintenance/scrub.py",
+        " and now - since >= _MIN_INTERVAL_S",
+        "",
+        ("tests/unit/maintenance/test_scrub.py",),
+    ),
+    "quarantines-a-foreign-wal": SourceMutation(
+        "storage/quarantine.py", " == wal_id", "", ("tests/unit/storage/test_quarantine.py",)
+    ),
+    "quarantines-a-wal-in-use": SourceMutation(
+        "storage/quarantine.py",
+        ' and not has_database_directory(data_dir / "member")',
+        "",
+        ("tests/unit/storage/test_quarantine.py",),
+    ),
+    "guesses-the-revision-at-a-time": SourceMutation(
+        "maintenance/revision_times.py",
+        "if seconds > earliest and",
+        "if False and",
+        ("tests/unit/maintenance/test_revision_times.py",),
+    ),
+    "snapshot-skips-undelivered-events": SourceMutation(
+        "mvcc/watch/hub.py", "self.notify()  #", "#", ("tests/unit/mvcc/watch/test_hub.py",)
     ),
     # Bootstrap.
     "wiped-bootstrap": SourceMutation(
@@ -668,7 +737,7 @@ MUTATIONS: Final = {
     ),
     "forces-new-cluster-again": SourceMutation(
         "server/member.py",
-        "config.force_new_cluster and not forced_marker.exists()",
+        "config.force_new_cluster and not exists(forced_marker)",
         "config.force_new_cluster",
         (
             f"{_STARTUP_SLOW}"

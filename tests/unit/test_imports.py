@@ -267,3 +267,39 @@ def test_simulated_code_gets_clocks_randomness_and_threads_from_its_caller() -> 
         for name in nondeterministic_uses(tree)
     }
     assert found == set(), "take it from rusd/node/environment.py"
+
+
+def method_calls(tree: ast.AST) -> Iterator[tuple[str, str, ast.Call]]:
+    """Yields the receiver's source text, the name and the node of each method call."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute):
+            yield ast.unparse(node.func.value), node.func.attr, node
+
+
+def test_no_module_uses_the_queries_of_pathlib_that_hide_errors() -> None:
+    found = {
+        f"{module}: {receiver}.{name}"
+        for module, tree in MODULES.items()
+        for receiver, name, call in method_calls(tree)
+        if name == "glob"
+        or (name in ("exists", "is_dir", "is_file") and not call.args and not call.keywords)
+    }
+    assert found == set(), "use rusd/runtime/files.py"
+
+
+def test_only_the_backend_module_reads_rows_through_rocksdict() -> None:
+    table = re.compile(r"(.*\.)?_?(backend|tables)\.(state|latest|events|history)")
+    found = set()
+    for module, tree in MODULES.items():
+        aliases = set()
+        for node in ast.walk(tree):
+            match node:
+                case ast.arg(annotation=ast.Name(id="Rdict" | "Snapshot")):
+                    aliases.add(node.arg)
+                case ast.Assign() if table.fullmatch(ast.unparse(node.value)):
+                    aliases.add(ast.unparse(node.targets[0]))
+        for receiver, name, _ in method_calls(tree):
+            is_read = name in ("get", "items", "keys", "values", "iter", "key_may_exist")
+            if is_read and (receiver in aliases or table.fullmatch(receiver)):
+                found.add(module)
+    assert found == {"rusd.mvcc.store.backend"}

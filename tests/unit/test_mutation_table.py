@@ -20,6 +20,6 @@ def _check(mutation: SourceMutation) -> None:
     assert mutated != source
     compile(mutated, mutation.file, "exec")
     for test in mutation.tests:
-        path, _, function = test.partition("::")
+        path, _, function = test.partition("[")[0].partition("::")
         assert (ROOT / path).exists()
         assert not function or f"def {function}(" in (ROOT / path).read_text()

@@ -15,7 +15,7 @@ from rusd.mvcc.store.encoding import encode_field
 from rusd.pb.auth_pb2 import Role, User
 from rusd.pb.kv_pb2 import KeyValue
 from rusd.pb.lease_pb2 import Lease
-from rusd.pb.rpc_pb2 import AlarmMember, RangeRequest, RangeResponse
+from rusd.pb.rpc_pb2 import AlarmMember, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse
 from rusd.runtime.steps import run_to_completion
 from rusd.storage.format_version import ensure_format
 from rusd.storage.restore_staging import RestoreError
@@ -29,6 +29,7 @@ from tests.support.backup.files import (
     restore_snapshot,
     write_snapshot,
 )
+from tests.support.mvcc.model import KeyspaceModel
 from tests.support.node.snapshot.transferring import SENDER, snapshot_peer
 
 
@@ -143,6 +144,37 @@ def test_old_range_omits_a_version_that_the_snapshot_lacks(tmp_path: Path) -> No
         request = RangeRequest(key=b"\0", range_end=b"\0", revision=3)
         response = run_to_completion(read_range(applier.keyspace, request))
     assert [kv.key for kv in RangeResponse.FromString(response).kvs] == [b"k"]
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_old_ranges_and_counts_of_an_edited_snapshot_follow_its_records(
+    tmp_path: Path, seed: int
+) -> None:
+    """A third of the puts and tombstones are missing. etcd builds its index from the rest."""
+    rng = random.Random(seed)
+    model = KeyspaceModel()
+    keys = [b"k%d" % number for number in range(6)]
+    for key in rng.choices(keys, k=80):
+        if rng.random() < 0.3:
+            model.delete_range(DeleteRangeRequest(key=key))
+        else:
+            model.put(PutRequest(key=key))
+    kept = [change for change in model.changes if rng.random() < 0.67]
+    records = {
+        schema.pack_revision(each.revision)
+        + b"t" * each.event.type: each.event.kv.SerializeToString()
+        for each in kept
+    }
+    restore_snapshot(write_snapshot(tmp_path / "backup", records), tmp_path / "data")
+    with recovered_applier(tmp_path / "data") as applier:
+        for revision in range(1, kept[-1].revision + 1):
+            last = {each.event.kv.key: each.event for each in kept if each.revision <= revision}
+            live = [event.kv for _, event in sorted(last.items()) if not event.type]
+            for key, end in ((b"k", b"l"), *((key, b"") for key in keys)):
+                request = RangeRequest(key=key, range_end=end, revision=revision)
+                response = run_to_completion(read_range(applier.keyspace, request))
+                kvs = [kv for kv in live if end or kv.key == key]
+                assert RangeResponse.FromString(response) == RangeResponse(kvs=kvs, count=len(kvs))
 
 
 @pytest.mark.parametrize("occupied", ["data", "log"])

@@ -1,12 +1,16 @@
 """The background scrub, on real databases."""
 
 import asyncio
+import errno
 import threading
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
+from unittest.mock import patch
+
+import pytest
 
 from rusd.maintenance.scrub import Scrubber
 from rusd.mvcc.store.backend import EVENTS_TABLE
@@ -145,3 +149,21 @@ async def test_member_with_corrupt_data_sends_no_snapshots(trio: Trio) -> None:
         assert not leader.consensus.snapshot_sender.is_wanted(message)
     finally:
         leader.storage.corruption_reporter.found = False
+
+
+@pytest.mark.parametrize("is_lasting", [False, True])
+async def test_unreadable_sector_is_corruption_only_if_it_lasts(
+    tmp_path: Path, is_lasting: bool
+) -> None:
+    async with snapshot_pair(tmp_path) as (site, _):
+        site.fill(10)
+        environment = replace(REAL_ENVIRONMENT, now=site.clock)
+        async with running_scrubber(site, 0, environment) as (scrubber, reporter):
+            for is_unreadable in (True, True, is_lasting, True):
+                assert not reporter.found
+                failure = patch("os.pread", side_effect=OSError(errno.EIO, "Input/output error"))
+                with failure if is_unreadable else nullcontext():
+                    scrubber.request_urgent_pass()
+                    await until(lambda: scrubber._running_pass is None, "a pass")
+                site.clock.now += 25
+            assert reporter.found == is_lasting

@@ -16,6 +16,7 @@ from rusd.membership.local import (
     restart_request_for,
 )
 from rusd.membership.startup import StartupHooks, StartupProcedure
+from rusd.mvcc.store.errors import BackendIOError, CorruptBackendError
 from rusd.node.environment import REAL_ENVIRONMENT
 from rusd.node.errors import BootstrapError
 from rusd.pb.rpc_pb2 import PutRequest
@@ -114,6 +115,7 @@ def test_directory_with_only_quarantined_data_is_not_taken_for_a_new_one(tmp_pat
 def test_only_corruption_leads_to_a_replacement() -> None:
     assert restart_request_for(OSError("Input/output error"), None) is None
     assert restart_request_for(BootstrapError("Corruption: in an earlier start"), None) is None
-    assert restart_request_for(OSError("Corruption: x"), None) == RestartRequest(
+    assert restart_request_for(BackendIOError("Corruption: IO error"), None) is None
+    assert restart_request_for(CorruptBackendError("Corruption: x"), None) == RestartRequest(
         DataDirState.CORRUPT, None, "Corruption: x"
     )

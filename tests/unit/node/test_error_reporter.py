@@ -52,7 +52,7 @@ def test_distinct_corruption_log_lines_are_capped(tmp_path: Path) -> None:
         (CorruptBackendError(CORRUPTION_TEXT), {"advice": CORRUPTION_ADVICE}),
         (CorruptWalError(Path("/data/1.log"), 7, "a frame"), {"advice": CORRUPTION_ADVICE}),
         (
-            OSError(f"the database in /data cannot be opened: {CORRUPTION_TEXT}"),
+            CorruptBackendError(f"the database in /data cannot be opened: {CORRUPTION_TEXT}"),
             {"advice": CORRUPTION_ADVICE},
         ),
         (WalDiskFullError(errno.ENOSPC, "No space left on device"), {"advice": DISK_FULL_ADVICE}),

@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 
 from rusd.backup.restore import _create_initial_wal
+from rusd.mvcc.store.errors import CorruptBackendError
+from rusd.mvcc.store.events import read_events
 from rusd.mvcc.store.metadata import ConsistentIndex, DurableLogPosition
 from rusd.node import recovery
 from rusd.node.errors import BootstrapError, CorruptDataDirError
@@ -408,3 +410,47 @@ def test_recovery_counts_applied_entries_as_committed(
         assert persisted.snapshot.index == 2
         assert persisted.hard_state.commit == (3 if is_partly_applied else 2)
         assert persisted.entries[-2:] == (put(3), put(4))
+
+
+def test_recovery_discards_the_tombstones_of_an_unfinished_bulk_delete(tmp_path: Path) -> None:
+    """Its entry may be lost. They would then become events of the next revision."""
+    directory = MemberDirectory(tmp_path)
+    with directory.recovered(INITIAL_MEMBER) as recovered:
+        keyspace = recovered.applier.keyspace
+        for key in (b"a", b"b"):
+            keyspace.put(key, b"v", 0)
+        keyspace.end_txn()
+        keyspace.write()
+        list(keyspace.stage_delete([b"a", b"b"]))
+        assert list(read_events(keyspace.backend, 3, 3))
+    with directory.recovered() as recovered:
+        assert not list(read_events(recovered.applier.keyspace.backend, 3, 3))
+        assert recovered.applier.keyspace.key_count == 2
+
+
+@pytest.mark.parametrize("lost", ["key", "lease", "overwrite"])
+def test_recovery_rejects_a_database_that_differs_from_its_totals(
+    tmp_path: Path, lost: str
+) -> None:
+    directory = MemberDirectory(tmp_path)
+    with directory.recovered(INITIAL_MEMBER) as recovered:
+        keyspace = recovered.applier.keyspace
+        lessor = recovered.applier.lessor
+        lessor.grant(7, 60, 1)
+        keyspace.set_state_row(lessor.row_name(7), lessor.row(7))
+        for value in (b"old", b"longer"):
+            old_row = keyspace.backend.latest.get(b"k")
+            keyspace.put(b"k", value, 0)
+            keyspace.end_txn()
+            keyspace.write()
+    with directory.recovered() as recovered:
+        keyspace = recovered.applier.keyspace
+        if lost == "key":
+            keyspace.backend.latest.delete(b"k")
+        elif lost == "lease":
+            keyspace.backend.state.delete(lessor.row_name(7))
+        else:
+            keyspace.backend.latest.put(b"k", old_row)
+    expected = "was written with 1 keys of 7 bytes and 1 leases"
+    with pytest.raises(CorruptBackendError, match=expected), directory.recovered():
+        pass

@@ -144,3 +144,14 @@ def test_member_that_lost_entries_is_not_probed_again_immediately() -> None:
     progress.record_sent(0, 0, commit=0)
     assert not progress.record_rejected(9, hint=2)
     assert (progress.next, progress.is_paused) == (10, True)
+
+
+def test_follower_that_has_fsynced_nothing_is_probed_from_what_it_received() -> None:
+    """From `match`, it would need a snapshot."""
+    progress = _progress(match=0, next_index=10)
+    progress.record_received(9)
+    progress.record_sent(12, 1, 0)
+    progress.become_probe()
+    assert (progress.match, progress.next) == (0, 10)
+    assert progress.record_rejected(9, 7), "a restart has lost what it had not fsynced"
+    assert progress.next == 8

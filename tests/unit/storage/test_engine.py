@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from rusd.mvcc.store.backend import Backend, new_batch, scan
+from rusd.mvcc.store.errors import BackendIOError
 from rusd.storage.engine import (
     Engine,
     destroy_database,
@@ -23,6 +24,7 @@ from rusd.storage.engine import (
 )
 from tests.support.files import copy_consistently
 from tests.support.members import wait_for
+from tests.support.storage.corruption import failing_reads
 
 BATCH_ROWS = 100
 VALUE = b"v" * 20_000
@@ -219,7 +221,7 @@ def test_defragmentation_reclaims_rows_that_a_read_pinned(engine: Engine, has_en
     tables = engine.tables
     engine.is_small = True
     write_batch(tables, 0)
-    reads = [scan(tables.events, b"", None)]
+    reads = [tables.events.snapshot()]
     batch = new_batch()
     for family in (tables.latest_family, tables.events_family):
         batch.delete_range(b"%08d" % 0, b"%08d" % 1, family)
@@ -397,3 +399,14 @@ def test_size_includes_a_flush_that_ends_while_it_is_measured(
 
     monkeypatch.setattr(engine, "_sum_property", read_then_flush)
     assert size(engine) >= len(value)
+
+
+def test_defragmentation_and_the_next_write_report_a_failed_read(engine: Engine) -> None:
+    """The call `compact_range` itself returns normally."""
+    for _ in range(2):
+        write_batch(engine.tables, 0)
+        engine.flush()
+    with failing_reads(engine.path), pytest.raises(OSError, match="could not be defragmented"):
+        engine.compact()
+    with pytest.raises(BackendIOError):
+        write_batch(engine.tables, 1)

@@ -5,7 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from rusd.storage.quarantine import blocking_quarantine_dir, move_to_quarantine
+from rusd.storage.quarantine import (
+    blocking_quarantine_dir,
+    finish_interrupted_quarantine,
+    move_to_quarantine,
+)
 
 OLD_QUARANTINE_DIRS = ("aside-20200101T000000Z", "aside-20210101T000000Z", "aside-20220101T000000Z")
 
@@ -18,7 +22,7 @@ def test_three_quarantine_directories_block_another(
     tmp_path: Path, old: tuple[str, ...], blocking: str | None
 ) -> None:
     for name in old:
-        (tmp_path / name).mkdir()
+        (tmp_path / name / "member").mkdir(parents=True)
     assert blocking_quarantine_dir(tmp_path, time.time()) == (blocking and tmp_path / blocking)
 
 
@@ -30,3 +34,27 @@ def test_recent_quarantine_blocks_another_only_if_caused_by_corruption(tmp_path:
     assert blocking_quarantine_dir(tmp_path, time.time()) is None
     (quarantine_dir / "member" / "DIVERGED").unlink()
     assert blocking_quarantine_dir(tmp_path, time.time()) == quarantine_dir
+
+
+def test_directory_of_an_interrupted_quarantine_blocks_nothing(tmp_path: Path) -> None:
+    (tmp_path / time.strftime("aside-%Y%m%dT%H%M%SZ", time.gmtime())).mkdir()
+    assert blocking_quarantine_dir(tmp_path, time.time()) is None
+
+
+@pytest.mark.parametrize(
+    ("wal_id", "has_database", "is_moved"),
+    [("own", False, True), ("other", False, False), ("own", True, False)],
+)
+def test_separate_wal_follows_only_its_own_database_into_quarantine(
+    tmp_path: Path, wal_id: str, has_database: bool, is_moved: bool
+) -> None:
+    """With `has_database`, an operator has copied the data back."""
+    name = OLD_QUARANTINE_DIRS[0]
+    files = {f"data/{name}/member/WAL-ID": "own", "wal/WAL-ID": wal_id, "wal/1-1.log": ""}
+    if has_database:
+        files["data/member/keyspace/CURRENT"] = ""
+    for path, text in files.items():
+        (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / path).write_text(text)
+    finish_interrupted_quarantine(tmp_path / "data", str(tmp_path / "wal"))
+    assert (tmp_path / "wal" / (name if is_moved else "") / "1-1.log").exists()

@@ -4,6 +4,7 @@ import os
 import random
 import shutil
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -493,3 +494,15 @@ def test_reopening_syncs_the_name_of_the_last_segment(
     monkeypatch.setattr(wal_module, "sync_directory", synced.append)
     Wal(tmp_path).close()
     assert synced == [tmp_path]
+
+
+def test_entry_that_ends_in_zeros_survives_as_a_hole_in_a_sparse_copy(tmp_path: Path) -> None:
+    entry = Entry(1, 1, bytes(1 << 20))
+    with closing(Wal(tmp_path)) as log:
+        log.append([entry])
+    path = max(tmp_path.glob("*.log"))
+    size = path.stat().st_size
+    os.truncate(path, 4096)
+    os.truncate(path, size)
+    with closing(Wal(tmp_path)) as log:
+        assert (list(log.entries(0)), log.torn_tail) == ([entry], None)

@@ -5,14 +5,16 @@ import random
 import re
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 from rocksdict import Options, Rdict
 
-from rusd.mvcc.store.backend import get, scan, scan_values
-from rusd.mvcc.store.errors import CorruptBackendError
+from rusd.mvcc.store import backend
+from rusd.mvcc.store.backend import Cursor, get, scan, scan_values
+from rusd.mvcc.store.errors import BackendIOError, CorruptBackendError
+from tests.support.storage.corruption import failing_reads
 
 FIRST_SCAN_SCRIPT = """
 import sys
@@ -92,7 +94,87 @@ def count_last_rows(table: Rdict) -> int:
     return sum(1 for _ in scan(table, b"%08d" % (ROW_COUNT - 5), b"%08d" % (ROW_COUNT + 5)))
 
 
-@pytest.mark.parametrize("read", [count_by_scan, count_by_value_scan, count_by_get])
+def count_by_cursor(table: Rdict) -> int:
+    cursor = Cursor(table, b"", None)
+    return sum(cursor.advance(key) is not None for key in KEYS)
+
+
+KEYS = [b"%08d" % number for number in range(ROW_COUNT)]
+READS: dict[str, Callable[[Rdict], int]] = {
+    "scan": count_by_scan,
+    "values": count_by_value_scan,
+    "uncounted values": lambda table: len(list(scan_values(table, b"", None, None))),
+    "reverse": lambda table: len(list(backend.scan_reverse(table, b"", b"9"))),
+    "cursor": count_by_cursor,
+    "get": count_by_get,
+    "get many": lambda table: sum(map(bool, backend.get_many(table, KEYS))),
+    "snapshot": lambda table: sum(
+        bool(backend.get_from_snapshot(table.snapshot(), k)) for k in KEYS
+    ),
+}
+
+
+@pytest.fixture
+def table(tmp_path: Path) -> Iterator[Rdict]:
+    """A table of `create_database`, of which nothing is cached."""
+    create_database(tmp_path)
+    table = Rdict(str(tmp_path), Options(raw_mode=True))
+    yield table
+    table.close()
+
+
+@pytest.mark.parametrize("read", READS.values(), ids=READS)
+def test_failed_read_raises_an_io_error_and_can_be_repeated(
+    table: Rdict, tmp_path: Path, read: Callable[[Rdict], int]
+) -> None:
+    with failing_reads(tmp_path), pytest.raises(BackendIOError, match=r"^IO error.*\.sst"):
+        read(table)
+    assert read(table) == ROW_COUNT
+
+
+def test_rocksdict_reports_a_failed_read_only_through_the_cursor_that_made_it(
+    table: Rdict, tmp_path: Path
+) -> None:
+    """`backend` is built around this behaviour."""
+    cursor = table.iter()
+    with failing_reads(tmp_path):
+        assert [*table.items(), *table.keys(), *table.values()] == []
+        assert not backend.is_in_memory(table, KEYS[0])
+        cursor.seek(b"")
+    assert (cursor.valid(), cursor.key(), cursor.value()) == (False, None, None)
+    with pytest.raises(Exception, match=r"^IO error") as raised:
+        cursor.status()
+    assert raised.type is Exception
+    cursor.seek(b"")
+    cursor.status()
+
+
+def test_value_scan_continues_after_an_error_that_has_passed(table: Rdict, tmp_path: Path) -> None:
+    with failing_reads(tmp_path):
+        values = scan_values(table, b"", None, ROW_COUNT)
+    table.delete(KEYS[5])
+    assert len(list(values)) == ROW_COUNT
+    with pytest.raises(CorruptBackendError, match="only 1999 rows for 2000"):
+        count_by_value_scan(table)
+
+
+def test_missing_row_of_a_snapshot_is_an_error_only_if_it_is_required(table: Rdict) -> None:
+    assert backend.get_from_snapshot(table.snapshot(), b"none") is None
+    with pytest.raises(CorruptBackendError, match="lacks the row"):
+        backend.require_from_snapshot(table.snapshot(), b"none")
+
+
+@pytest.mark.parametrize("read", [count_by_scan, count_by_get, count_by_cursor])
+def test_read_of_a_closed_database_is_not_corruption(
+    tmp_path: Path, read: Callable[[Rdict], int]
+) -> None:
+    table = Rdict(str(tmp_path), Options(raw_mode=True))
+    table.close()
+    with pytest.raises(BackendIOError, match="closed"):
+        read(table)
+
+
+@pytest.mark.parametrize("read", READS.values(), ids=READS)
 def test_read_of_corrupt_block_raises_with_file_name(
     tmp_path: Path, read: Callable[[Rdict], int]
 ) -> None:

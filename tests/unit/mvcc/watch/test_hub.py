@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import closing
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -9,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from rusd.maintenance.compactor import Compactor
 from rusd.mvcc.store.encoding import range_end
 from rusd.mvcc.watch import hub as watch
 from rusd.mvcc.watch import watch_events
@@ -17,8 +19,9 @@ from rusd.mvcc.watch.watch_events import EventBatch, EventChunk, WatchFilter
 from rusd.pb.kv_pb2 import Event
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, WatchResponse
 from rusd.runtime import replicated_rules as rules
+from rusd.runtime.log import NULL_LOGGER
 from rusd.runtime.replicated_rules import MAX_SMALL_REQUEST_KEYS
-from tests.support.inprocess_member import until
+from tests.support.inprocess_member import ManualClock, until
 from tests.support.mvcc import requests
 from tests.support.mvcc.keyspace_harness import FEWER_EXAMPLES, KeyspaceHarness, fresh_directory
 from tests.support.mvcc.model import KeyspaceModel
@@ -565,3 +568,91 @@ async def test_congested_stream_keeps_its_unaffected_watchers_synced(tmp_path: P
         put_many(harness, hub, 3, b"v")
         await until(lambda: not hub.is_broadcasting, "the broadcast ends")
         assert (affected.synced, idle.synced) == (False, True)
+
+
+class CompactingHub:
+    """A hub with a real compactor and a manual clock, and one synced watcher of 30 keys."""
+
+    def __init__(self, harness: KeyspaceHarness, sink: RecordingSink) -> None:
+        self.harness = harness
+        self.keyspace = harness.keyspace
+        self.clock = ManualClock()
+        self.hub = WatchHub(self.keyspace, self.clock)
+        self.compactor = Compactor(
+            self.keyspace, self.hub, 0, NULL_LOGGER, lambda error: pytest.fail(repr(error))
+        )
+        for prefix, number in product((b"a", b"b"), range(15)):
+            harness.execute(PutRequest(key=b"%b%d" % (prefix, number), value=b"v"))
+        self.watcher = Watcher(1, WatchFilter(b"a", None, prev_kv=True), 32, sink)
+        self.hub.add(self.watcher)
+
+    def write_and_compact(self, *requests: Any) -> None:
+        for request in (*requests, PutRequest(key=b"last")):
+            self.harness.execute(request)
+            self.keyspace.write()
+            self.hub.notify()
+        self.harness.compact(self.keyspace.revision)
+        self.compactor.start()
+
+    def is_compacted(self) -> bool:
+        return self.keyspace.physically_compacted_revision == self.keyspace.revision
+
+
+BULK_DELETES = (
+    DeleteRangeRequest(key=b"a", range_end=b"b"),
+    DeleteRangeRequest(key=b"b", range_end=b"c"),
+)
+
+
+@pytest.mark.parametrize("capacity", [1, 100], ids=["briefly congested", "writable"])
+async def test_up_to_date_watcher_gets_bulk_deletes_across_a_compaction(
+    tmp_path: Path, capacity: int
+) -> None:
+    with closing(KeyspaceHarness(tmp_path)) as harness:
+        sink = RecordingSink()
+        sink.capacity = capacity
+        site = CompactingHub(harness, sink)
+        site.write_and_compact(*BULK_DELETES)
+        late = Watcher(2, site.watcher.event_filter, 32, sink)
+        site.hub.add(late)
+        await until(lambda: site.hub.synced_revision == 34, "the broadcasts")
+        assert site.hub.needs_events_up_to(34) == sink.congested
+        sink.capacity = 100
+        site.hub.on_writable(sink)
+        await until(lambda: site.is_compacted() and not site.hub.unsynced_count, "the compaction")
+        previous = [event.prev_kv.value for _, event in sink.received[site.watcher]]
+        assert previous == [b"v"] * 30 + [b""]
+        assert sink.compacted_at == {late: 34}
+
+
+@pytest.mark.parametrize("is_cached", [False, True])
+async def test_slow_watcher_does_not_hold_back_a_compaction(
+    tmp_path: Path, is_cached: bool
+) -> None:
+    with closing(KeyspaceHarness(tmp_path)) as harness:
+        sink = RecordingSink()
+        sink.capacity = 0
+        site = CompactingHub(harness, sink)
+        site.write_and_compact(*([DeleteRangeRequest(key=b"a1")] if is_cached else BULK_DELETES))
+        await until(lambda: site.hub.unsynced_count, "the watcher falls behind")
+        site.clock.now += watch._DRAIN_TIMEOUT_S
+        await until(site.is_compacted, "the compaction")
+        sink.capacity = 100
+        site.hub.on_writable(sink)
+        await until(lambda: not site.hub.unsynced_count, "the watcher is served")
+        assert len(sink.received.get(site.watcher, ())) == (2 if is_cached else 0)
+        assert bool(sink.compacted_at) != is_cached
+
+
+async def test_snapshot_in_the_middle_of_an_entry_skips_no_event(tmp_path: Path) -> None:
+    with closing(KeyspaceHarness(tmp_path)) as harness:
+        sink = RecordingSink()
+        site = CompactingHub(harness, sink)
+        harness.execute(PutRequest(key=b"before"))
+        leader = harness.copy()
+        leader.execute(PutRequest(key=b"in the snapshot"))
+        harness.install_snapshot(leader)
+        site.hub.on_snapshot_installed(32)
+        site.write_and_compact()
+        await until(site.is_compacted, "the compaction")
+        assert [revision for revision, _ in sink.received[site.watcher]] == [32, 33, 34]

@@ -1,0 +1,111 @@
+"""A member stops if, and only if, a quorum of voters contradicts its summary."""
+
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+
+from rusd.mvcc.store.errors import CorruptBackendError
+from rusd.pb import peer_pb2 as pb
+from rusd.peers.protocol import PeerMethod, encode_position
+from rusd.storage.quarantine import read_corruption_mark
+from tests.support.inprocess_cluster import Trio, TrioMember, running_trio
+
+DIVERGENCES: dict[str, Callable[[TrioMember], object]] = {
+    "keys": lambda member: member.keyspace.state.keys.remove(b"k"),
+    "bytes": lambda member: setattr(member.keyspace.state, "live_bytes", 0),
+    "revision": lambda member: setattr(member.keyspace.state, "revision", 9),
+    "leases": lambda member: member.applier.lessor.grant(7, 60, 1),
+    "auth revision": lambda member: setattr(member.applier.authorizer.store, "revision", 9),
+}
+
+
+@asynccontextmanager
+async def trio_with_a_key(directory: Path) -> AsyncIterator[Trio]:
+    """Yields a cluster that compares only on request, and whose members may fail."""
+    async with running_trio(directory) as trio:
+        for member in trio:
+            member.jobs.summary_checker.stop()
+            member.replica.on_failure.pop(0)
+        await trio[1].write(b"k")
+        await trio.wait_until_synced()
+        yield trio
+
+
+async def stopped_after_comparing(trio: Trio) -> list[int]:
+    for member in trio:
+        await member.jobs.summary_checker.compare()
+    stopped = [each.id for each in trio if isinstance(each.replica.failure, CorruptBackendError)]
+    assert stopped == [each.id for each in trio if read_corruption_mark(each.directory)]
+    return stopped
+
+
+@pytest.mark.parametrize(("field", "diverged"), [("keys", 1), *((each, 3) for each in DIVERGENCES)])
+async def test_contradicted_member_stops_even_if_it_leads(
+    tmp_path: Path, field: str, diverged: int
+) -> None:
+    async with trio_with_a_key(tmp_path) as trio:
+        assert await stopped_after_comparing(trio) == []
+        DIVERGENCES[field](trio[diverged])
+        assert await stopped_after_comparing(trio) == [diverged]
+        assert f"({field} " in str(trio[diverged].replica.failure)
+
+
+@pytest.mark.parametrize("third", ["unreachable", "different"])
+async def test_difference_without_an_agreeing_quorum_is_only_reported(
+    tmp_path: Path, third: str
+) -> None:
+    async with trio_with_a_key(tmp_path) as trio:
+        DIVERGENCES["keys"](trio[2])
+        if third == "unreachable":
+            trio.isolate(3)
+        else:
+            DIVERGENCES["bytes"](trio[3])
+        assert await stopped_after_comparing(trio) == []
+        assert "keys 0 there and 1 here" in next(trio[1].jobs.summary_checker.findings()).message
+        await trio[1].write(b"still writable")
+
+
+@pytest.mark.parametrize("has_diverged", [False, True])
+async def test_lagging_member_is_compared_at_its_own_index(
+    tmp_path: Path, has_diverged: bool
+) -> None:
+    async with trio_with_a_key(tmp_path) as trio:
+        trio[3].stall_apply()
+        await trio[1].write(b"later")
+        if has_diverged:
+            DIVERGENCES["keys"](trio[3])
+        await trio[3].jobs.summary_checker.compare()
+        assert (trio[3].replica.failure is not None) == has_diverged
+
+
+async def test_idle_cluster_writes_and_sends_nothing(tmp_path: Path) -> None:
+    async with trio_with_a_key(tmp_path) as trio:
+        before = trio[1].last_entry
+        await stopped_after_comparing(trio)
+        with patch.object(trio[1].jobs.summary_checker, "_request", side_effect=AssertionError):
+            await stopped_after_comparing(trio)
+        assert trio[1].last_entry == before
+
+
+async def test_field_of_a_later_release_is_ignored(tmp_path: Path) -> None:
+    async with trio_with_a_key(tmp_path) as trio:
+        longer = (*trio[1].applier.summary(), 5)
+        with (
+            patch.object(trio[1].jobs.summary_checker, "_summary_at", return_value=longer),
+            patch.object(trio[2].jobs.summary_checker, "_summary_at", return_value=longer),
+        ):
+            assert await stopped_after_comparing(trio) == []
+            DIVERGENCES["keys"](trio[3])
+            assert await stopped_after_comparing(trio) == [3]
+
+
+async def test_member_with_another_history_gets_no_summary(tmp_path: Path) -> None:
+    """Its data is not corrupt, and may be the only copy of acknowledged writes."""
+    async with trio_with_a_key(tmp_path) as trio:
+        commit = encode_position(trio[2].replica.raw.commit_position())
+        commit.epoch = b"another"
+        request = pb.SummaryRequest(applied_index=commit.index, commit=commit).SerializeToString()
+        assert await trio[2].consensus.peers.call(1, PeerMethod.SUMMARY, request, 30) == b""
