@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from rusd.membership.reconfiguration import MembershipChanger
@@ -39,6 +40,19 @@ def next_promotions(
     needed = 2 if (len(membership.voters) + len(replacing) + vacant) % 2 else 1
     joining = [each for each, origin in origins if origin is LearnerOrigin.JOINS and is_ready(each)]
     return joining[:needed] if len(joining) >= needed else []
+
+
+async def wait_for_own_promotion(membership: Membership) -> None:
+    """If the local member replaces a voter, waits for a few of the leader's polls until it is a
+    voter itself. It waits no longer, because its promotion may depend on other members.
+    """
+    with suppress(TimeoutError):
+        async with asyncio.timeout(6 * _POLL_INTERVAL_S):
+            while membership.awaits_promotion:
+                local = membership.members[membership.local_id]
+                if membership.learner_origin(local) is not LearnerOrigin.REPLACES:
+                    return
+                await asyncio.sleep(_POLL_INTERVAL_S / 10)
 
 
 class LearnerPromoter:

@@ -22,6 +22,7 @@ from rusd.auth.token_provider import parse_auth_token_flag
 from rusd.config import Config, ConfigError
 from rusd.maintenance.corruption_check import HashMismatchWithPeersError
 from rusd.membership.local import RestartRequest, restart_request_for
+from rusd.membership.promotion import wait_for_own_promotion
 from rusd.membership.startup import StartupHooks
 from rusd.node.error_reporter import advice_fields, is_corruption
 from rusd.node.errors import BootstrapError, CorruptDataDirError, DivergedError
@@ -257,6 +258,11 @@ async def _serve_clients(
             return
         with suppress(DivergedError):  # its clients get the reason
             ready.result()
+        if member.storage.membership.awaits_promotion:  # until then it rejects most calls
+            ready = asyncio.create_task(wait_for_own_promotion(member.storage.membership))
+            await asyncio.wait((ready, stopped), return_when=asyncio.FIRST_COMPLETED)
+            if stopped.done():
+                return
         if member.storage.role.is_standby:  # its listeners are open, to report the progress
             ready = asyncio.create_task(member.standby.wait_for_first_copy())
             await asyncio.wait((ready, stopped), return_when=asyncio.FIRST_COMPLETED)

@@ -1,8 +1,10 @@
 """Which learners are promoted automatically."""
 
+import asyncio
+
 import pytest
 
-from rusd.membership.promotion import next_promotions
+from rusd.membership.promotion import next_promotions, wait_for_own_promotion
 from rusd.pb.rpc_pb2 import Member
 from rusd.statemachine.ids import LearnerOrigin, generate_learner_id
 from rusd.statemachine.membership import Membership
@@ -39,3 +41,16 @@ def test_promotions_keep_the_number_of_voters_odd(
         rows[id_] = Member(ID=id_, name=kind, peerURLs=urls, isLearner=kind != "v")
     chosen = next_promotions(membership, lambda learner: learner.name.isupper())
     assert "".join(learner.name for learner in chosen) == promoted
+
+
+@pytest.mark.parametrize("origin", _ORIGINS.values())
+async def test_only_a_replacement_waits_for_its_promotion(origin: LearnerOrigin) -> None:
+    urls = ["http://127.0.0.1:1"]
+    local = Member(ID=generate_learner_id(urls, origin, 0), peerURLs=urls, isLearner=True)
+    waiting = asyncio.create_task(
+        wait_for_own_promotion(Membership(local.ID, local.ID, {local.ID: local}))
+    )
+    await asyncio.sleep(0)
+    assert waiting.done() == (origin is LearnerOrigin.JOINS)
+    local.isLearner = False
+    await waiting
