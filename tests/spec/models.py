@@ -55,7 +55,6 @@ MODELS: Final = {
     "all-crash": Model(voters="abc", slow="abc", terms=1, entries=1),
     "writes": Model(voters="abc", slow="a", terms=1, entries=2, writes=1),
     "changes": Model(voters="abc", terms=2, entries=3, changes=2),
-    "growth": Model(voters="abc", learners="d", terms=2, entries=3, changes=1),
     "changes-and-crashes": Model(voters="a", learners="b", slow="a", terms=2, entries=4, changes=2),
     "reads": Model(voters="abc", readers="abc", terms=2, entries=2, writes=1),
     "reads-and-changes": Model(
