@@ -1,5 +1,6 @@
 """The credentials and options of a gRPC channel to one member."""
 
+import re
 import socket
 from contextlib import suppress
 from typing import Any, Final, NamedTuple, cast
@@ -41,12 +42,15 @@ def resolve(endpoint: str, options: Options) -> list[str]:
     return [f"[{ip}]:{port}" if ":" in ip else f"{ip}:{port}" for ip, port in pairs]
 
 
-def channel_arguments(endpoint: str, options: Options, address: str = "") -> ChannelArguments:
+def channel_arguments(
+    endpoint: str, options: Options, address: str = "", *, may_block: bool = True
+) -> ChannelArguments:
     """Returns the arguments for a gRPC channel to `endpoint`, or to one `address` of it from
     `resolve`. Raises OSError.
 
     It reads the TLS files each time, so that new connections use rotated certificates. With
-    `insecure_skip_tls_verify` it connects to the member, and blocks.
+    `insecure_skip_tls_verify` it connects to the member, and blocks. If it `may_block`, it also
+    does so for a host name with two labels: see `_short_wildcard`.
     """
     target, secure = options.address(endpoint)
     if target.startswith(":"):
@@ -62,7 +66,10 @@ def channel_arguments(endpoint: str, options: Options, address: str = "") -> Cha
     ]
     authority = target
     target = address or target
-    if target != authority and not (secure and options.insecure_skip_tls_verify):
+    is_verified = secure and not options.insecure_skip_tls_verify
+    if is_verified and may_block and (wildcard := _short_wildcard(target, authority, options)):
+        settings.append(("grpc.ssl_target_name_override", wildcard))
+    elif target != authority and (is_verified or not secure):
         settings.append(("grpc.default_authority", authority))  # also the name that TLS verifies
     if not secure:
         return ChannelArguments(target, None, settings)
@@ -70,12 +77,25 @@ def channel_arguments(endpoint: str, options: Options, address: str = "") -> Cha
         _read_pem(path) if path else None for path in (options.cacert, options.key, options.cert)
     )
     if options.insecure_skip_tls_verify:
-        ca_bundle, name = _fetch_server_certificate(target, authority, options)
+        ca_bundle, (name, *_) = _fetch_server_certificate(target, authority, options)
         settings.append(("grpc.ssl_target_name_override", name))
     elif ca_bundle is None:
         ca_bundle = _system_ca_bundle()
     credentials = grpc.ssl_channel_credentials(ca_bundle, key, certificate)
     return ChannelArguments(target, credentials, settings)
+
+
+def _short_wildcard(target: str, authority: str, options: Options) -> str:
+    """Returns `*.etcd` if the host is `m1.etcd` and its certificate has that wildcard, else "".
+
+    Go matches such a wildcard. gRPC does not, but can require a certificate with exactly that name.
+    So this unverified connection only chooses between two names that are both valid for the host.
+    """
+    if match := re.fullmatch(r"\w[\w-]*\.(\w[\w-]*)\.?:\d+", authority, re.ASCII):
+        with suppress(OSError, ValueError):  # the channel reports why it cannot connect
+            _, names = _fetch_server_certificate(target, authority, options)
+            return next((name for name in names if name.lower() == f"*.{match[1].lower()}"), "")
+    return ""
 
 
 def _read_pem(path: FilePath) -> bytes:
@@ -96,9 +116,11 @@ def _system_ca_bundle() -> bytes | None:
     return _read_pem(path) if path else None
 
 
-def _fetch_server_certificate(target: str, authority: str, options: Options) -> tuple[bytes, str]:
-    """Connects to `target` without verification, and returns its PEM certificate and a host name
-    that the certificate covers.
+def _fetch_server_certificate(
+    target: str, authority: str, options: Options
+) -> tuple[bytes, list[str]]:
+    """Connects to `target` without verification, and returns its PEM certificate and one or more
+    host names that the certificate covers.
 
     This implements `insecure_skip_tls_verify`: gRPC cannot skip verification, so the channel is set
     up to trust exactly this certificate.
@@ -132,4 +154,4 @@ def _fetch_server_certificate(target: str, authority: str, options: Options) -> 
         names = alternative.value.get_values_for_type(x509.DNSName) or [
             str(each) for each in alternative.value.get_values_for_type(x509.IPAddress)
         ]
-    return ssl.DER_cert_to_PEM_cert(der).encode(), next(iter(names), host)
+    return ssl.DER_cert_to_PEM_cert(der).encode(), names or [host]

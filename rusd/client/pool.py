@@ -31,6 +31,7 @@ _BACKOFF: Final = Backoff(0.05, 0.5, SystemRandom())
 _MIN_CONNECT_TIMEOUT_S: Final = 20.0
 """How long a new connection may take at least. The value is gRPC's (doc/connection-backoff.md)."""
 _MAX_CONCURRENT_DIALS: Final = 16
+_OTHER_FAMILY_DELAY_S: Final = 0.25  # RFC 8305, section 5
 
 
 class MemberConnection:
@@ -296,6 +297,7 @@ class ConnectionPool:
             self._dialed_at[endpoint] = dialed_at
             for address in sorted(dialed_at, key=dialed_at.__getitem__):
                 self._dialed_at[endpoint][address] = monotonic()
+                self._schedule_other_family(dialed_at)
                 if not (failure := await self._dial_address(index, address)):
                     break
         except (OSError, ValueError) as error:
@@ -308,6 +310,17 @@ class ConnectionPool:
         if failure and not self.closed:
             self._report_failure(endpoint, failure)
         else:
+            self._notify()
+
+    def _schedule_other_family(self, dialed_at: dict[str, float]) -> None:
+        """Brings the next dial forward while an endpoint has an untried IP version. A firewall may
+        drop the other version for all endpoints.
+        """
+        now = monotonic()
+        recent = [each for each, at in dialed_at.items() if at > now - _MIN_CONNECT_TIMEOUT_S]
+        if {"[" in each for each in recent} != {"[" in each for each in dialed_at}:
+            with self._lock:
+                self._next_dial_at = min(self._next_dial_at, now + _OTHER_FAMILY_DELAY_S)
             self._notify()
 
     async def _dial_address(self, index: int, address: str) -> str:

@@ -7,10 +7,12 @@ reaches the cluster. It also listens for clients on loopback.
 import ipaddress
 import socket
 from collections.abc import Iterable
+from itertools import product
 from typing import Any, Final
 
 from rusd.config.errors import ConfigError
 from rusd.config.url import Url, parse_url
+from rusd.runtime.resolver import look_up_host
 
 _URL_FLAGS: Final = (
     ("listen-peer-urls", "initial-advertise-peer-urls", 2380, ("peer-cert-file", "peer-auto-tls")),
@@ -20,6 +22,9 @@ _URL_FLAGS: Final = (
 flag, advertise flag, default port, flags that imply TLS).
 """
 _WILDCARD_ADDRESSES: Final = ("0.0.0.0", "::")
+
+_CONNECT_TIMEOUT_S: Final = 2.0
+"""As for a peer connection."""
 
 
 def add_join_defaults(values: dict[str, Any]) -> None:
@@ -53,14 +58,19 @@ def _local_address(urls: Iterable[Url]) -> str:
     that it has a route to. Raises ConfigError.
     """
     reason = ""
-    for url in urls:
-        try:
-            for family, socket_type, _, _, address in socket.getaddrinfo(
-                url.host, url.port, type=socket.SOCK_DGRAM
-            ):
-                with socket.socket(family, socket_type) as probe:
-                    probe.connect(address)  # sends nothing
+    for url, lookup in [(url, look_up_host(url.host)) for url in urls]:
+        found = lookup.result()
+        reason = f"{url}: {found}"
+        # A firewall may drop one of several addresses, which only a real connection shows. A
+        # datagram socket sends nothing, and finds the route even if the member is down.
+        kinds = [socket.SOCK_STREAM] * (len(found.records) > 1) + [socket.SOCK_DGRAM]
+        for kind, address in product(kinds, found.records):
+            try:
+                family, *_, target = socket.getaddrinfo(address, url.port, type=kind)[0]
+                with socket.socket(family, kind) as probe:
+                    probe.settimeout(_CONNECT_TIMEOUT_S)
+                    probe.connect(target)
                     return str(probe.getsockname()[0])
-        except (OSError, UnicodeError) as error:
-            reason = f"{url}: {error}"
+            except OSError as error:
+                reason = f"{url}: {error}"
     raise ConfigError(f"--join: {reason}")

@@ -2,12 +2,13 @@
 
 import os
 import re
-import socket
 import urllib.parse
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
+
+from rusd.runtime.resolver import LookupResult, look_up_host, parse_ip_address
 
 _MAX_SOCKET_PATH_BYTES: Final = 103
 """The longest Unix socket path that all supported systems allow."""
@@ -60,7 +61,7 @@ def parse_url(text: str) -> Url:
     match = re.fullmatch(r"(\[[^\[\]]*\]|[^:\[\]@]*):([0-9]+)", parts.netloc)
     if not match or parts.query or parts.fragment:
         raise ValueError(f'URL address does not have the form "host:port": {text}')
-    host = match[1].strip("[]")
+    host = match[1].strip("[]").replace("%25", "%", 1)  # before an IPv6 zone (RFC 6874)
     port = int(match[2])
     if port > 65535:
         raise ValueError(f"address {port}: invalid port: {text}")
@@ -78,13 +79,26 @@ def sort_urls(urls: Iterable[Url]) -> tuple[Url, ...]:
 
 
 def same_urls(first: Sequence[str], second: Sequence[str]) -> bool:
-    """Returns whether two lists of peer URLs are equal after resolving their hosts."""
+    """Returns whether two lists of peer URLs are equal after resolving their hosts.
+
+    It blocks for a slow name server, unless `look_up_hosts` has just returned.
+    """
     if sorted(first) == sorted(second):
         return True
     try:
         return not describe_url_mismatch([*map(parse_url, first)], [*map(parse_url, second)])
     except ValueError:
         return False
+
+
+async def look_up_hosts(urls: Iterable[str]) -> list[LookupResult]:
+    """Looks up the hosts of `urls` concurrently, so that comparing them does not wait for DNS."""
+    lookups = []
+    for text in urls:
+        with suppress(ValueError):
+            if not (url := parse_url(text)).is_unix and url.host != "localhost":
+                lookups.append(look_up_host(url.host))
+    return [await each.wait() for each in lookups]
 
 
 def describe_url_mismatch(first: Sequence[Url], second: Sequence[Url]) -> str:
@@ -118,10 +132,14 @@ def _resolve_url(url: Url) -> str:
         return f"{url.scheme}://{url.host}"
     address = url.host
     if address != "localhost":
-        with suppress(OSError):  # a name that does not resolve equals only itself
-            found = socket.getaddrinfo(url.host, url.port)
-            hosts = [str(host) for *_, (host, *_) in found]
-            address = min(hosts, key=lambda host: ":" in host)  # prefers IPv4
+        # A name that does not resolve equals only itself.
+        found = look_up_host(address).result().records or (address,)
+        address = min((str(parse_ip_address(each) or each) for each in found), key=_ipv4_first)
     if ":" in address:
         address = f"[{address}]"
     return f"{url.scheme}://{address}:{url.port}"
+
+
+def _ipv4_first(address: str) -> tuple[bool, str]:
+    """The address itself breaks ties, because name servers rotate their records."""
+    return ":" in address, address

@@ -12,6 +12,7 @@ from rusd.config.flag_types import URLS
 from rusd.config.flags import FLAGS, Config, ServerFlag
 from rusd.config.go_literals import MAX_DURATION_S, parse_duration
 from rusd.config.url import Url, describe_url_mismatch
+from rusd.runtime.resolver import look_up_host
 
 _TLS_VERSIONS: Final = ("TLS1.2", "TLS1.3")
 _LOG_STREAMS: Final = frozenset(("default", "stderr", "stdout", "systemd/journal"))
@@ -181,9 +182,11 @@ def parse_retention(mode: str, text: str) -> tuple[float, int]:
     )
 
 
-def check_bootstrap(config: Config) -> None:
+def check_bootstrap(config: Config, *, may_resolve_later: bool = False) -> None:
     """Validates the flags that a member without data needs to bootstrap or join. Raises
     ConfigError.
+
+    With `may_resolve_later`, the member's URLs are not compared while a name in them is unknown.
     """
     if config.discovery:
         raise ConfigError(
@@ -204,7 +207,10 @@ def check_bootstrap(config: Config) -> None:
         )
     if config.initial_cluster_state == "new":
         # A member that joins an existing cluster gets its identity from the cluster instead.
-        _check_advertised(config.name, own_urls, config.initial_advertise_peer_urls)
+        advertised = config.initial_advertise_peer_urls
+        hosts = [url.host for url in {*own_urls} ^ {*advertised} if not url.is_unix]
+        if not (may_resolve_later and any(look_up_host(each).result().error for each in hosts)):
+            _check_advertised(config.name, own_urls, advertised)
 
 
 def _check_advertised(name: str, own_urls: Sequence[Url], advertised: Sequence[Url]) -> None:

@@ -27,6 +27,7 @@ from rusd.runtime import syscalls
 from rusd.runtime.files import list_directory
 from rusd.runtime.histogram import Histogram
 from rusd.statemachine.membership import Membership
+from rusd.tls.errors import CA_RENEWAL_ADVICE
 
 _SLOW_FSYNC_S: Final = 0.016
 _MAX_SLOW_FSYNC_FRACTION: Final = 0.01
@@ -274,6 +275,12 @@ def check_certificates(expiring: Callable[[], Iterable[tuple[str, bool]]]) -> It
         severity = Severity.CRITICAL if has_expired else Severity.WARNING
         remedy = "Renew the certificate; the file is reloaded without a restart"
         yield Finding(DoctorCheck.CERTIFICATES, severity, message, remedy)
+
+
+def check_ca_renewals(problems: Callable[[], Iterable[str]]) -> Iterator[Finding]:
+    """Yields a `rusd doctor` finding for each of the `problems` that a renewed CA causes."""
+    for message in problems():
+        yield Finding(DoctorCheck.CERTIFICATES, Severity.WARNING, message, CA_RENEWAL_ADVICE)
 
 
 def _is_local(url: Url) -> bool:

@@ -698,7 +698,9 @@ def find_member_by_peer_urls(members: Iterable[Member], urls: PeerUrls) -> Membe
     """Returns the member whose peer URLs are `urls`; None if there is none. URLs that differ as
     text are compared after resolving their host names.
     """
-    return next((each for each in members if same_urls(urls, each.peerURLs)), None)
+    # An equal text comes first, because it needs no lookup.
+    ordered = sorted(members, key=lambda each: sorted_peer_urls(each.peerURLs) != urls)
+    return next((each for each in ordered if same_urls(urls, each.peerURLs)), None)
 
 
 def identity_from_member_list(listing: MemberListResponse, urls: PeerUrls) -> MemberIdentity | None:
@@ -735,7 +737,10 @@ def _initial_cluster_mismatch(config: Config, reply: ProbeResult) -> str | None:
     if len(members) != len(unmatched):
         return f"{prefix}: member count is unequal"
     for member in members:
-        matched = next((urls for urls in unmatched if same_urls(urls, member.peerURLs)), None)
+        equal = [urls for urls in unmatched if sorted(urls) == sorted(member.peerURLs)]
+        matched = next(
+            (urls for urls in equal or unmatched if same_urls(urls, member.peerURLs)), None
+        )
         if matched is None:
             return (
                 f"{prefix}: PeerURLs: no match found for existing member "

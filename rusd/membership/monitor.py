@@ -17,7 +17,7 @@ from google.protobuf.message import DecodeError
 
 from rusd.config import Config
 from rusd.config.flags import DEFAULTS
-from rusd.config.url import same_urls
+from rusd.config.url import look_up_hosts, same_urls
 from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
 from rusd.maintenance.revision_times import RevisionTimeIndex
 from rusd.maintenance.scrub import Scrubber
@@ -249,7 +249,10 @@ class HistoryMonitor:
         if flag == DEFAULTS.initial_advertise_peer_urls or registered == advertised:
             return registered
         if self._resolved_urls[0] != registered:
-            is_alias = await self._loop.run_in_executor(None, same_urls, registered, advertised)
+            results = await look_up_hosts((*registered, *advertised))
+            if any(each.error for each in results):  # only a name that is gone is a mismatch
+                return advertised if all(each.is_conclusive for each in results) else registered
+            is_alias = same_urls(registered, advertised)
             self._resolved_urls = registered, registered if is_alias else advertised
         return self._resolved_urls[1]
 

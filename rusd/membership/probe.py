@@ -146,10 +146,9 @@ async def probe(
         state = pb.ProcessState.FromString(body)
     except (PeerCallError, PeerUnreachableError, DecodeError) as error:
         return ProbeResult(urls, ProbeOutcome.UNREACHABLE, error=str(error))
-    except TimeoutError:
-        return ProbeResult(
-            urls, ProbeOutcome.TIMED_OUT, error=f"no response within {PROBE_TIMEOUT_S:g} s"
-        )
+    except TimeoutError as error:
+        reason = str(error) or f"no response within {PROBE_TIMEOUT_S:g} s"
+        return ProbeResult(urls, ProbeOutcome.TIMED_OUT, error=reason)
     except HandshakeRejectedError as error:
         return ProbeResult(urls, ProbeOutcome.REJECTED, error=str(error))
     return ProbeResult(

@@ -8,12 +8,14 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
+from itertools import chain
 from pathlib import Path
 from typing import Final
 
 from google.protobuf.message import DecodeError
 
 from rusd.config import Config
+from rusd.config.url import look_up_hosts
 from rusd.config.validate import check_bootstrap
 from rusd.membership import decision
 from rusd.membership.decision import (
@@ -53,6 +55,8 @@ from rusd.storage import quarantine
 _TOKEN_BYTES: Final = 16
 _REJOIN_TIMEOUT_S: Final = 30.0
 """Covers a read, a call back and two membership changes, each with its own timeout."""
+_OWN_NAME_TIMEOUT_S: Final = 30.0
+"""How long a new member waits for its own name to resolve, as in etcd."""
 _FAST_POLL_INTERVAL_S: Final = 0.1
 _FAST_POLL_DURATION_S: Final = 10.0
 """Seconds after startup during which peers are probed every `_FAST_POLL_INTERVAL_S` instead of
@@ -127,6 +131,7 @@ class StartupProcedure:
         config = self._config
         if local.data_state in (DataDirState.EMPTY, DataDirState.QUARANTINED):
             if not config.join:
+                await self._wait_for_own_names()
                 check_bootstrap(config)
                 self._add_targets(decision.initial_peers(config))
         elif local.data_state is not DataDirState.ACTIVE:
@@ -146,6 +151,20 @@ class StartupProcedure:
         if self._local_state.data_state in _STATES_TO_QUARANTINE:
             self._quarantine()
         return identity_or_none
+
+    async def _wait_for_own_names(self) -> None:
+        """Waits for the records with which `check_bootstrap` compares two forms of this member's
+        URLs. An orchestrator may publish them only after it has started the process.
+        """
+        advertised = {url.text for url in self._config.initial_advertise_peer_urls}
+        differing = sorted(advertised.symmetric_difference(self._own_urls))
+        deadline = self._loop.time() + _OWN_NAME_TIMEOUT_S
+        while self._config.initial_cluster_state == "new" and self._loop.time() < deadline:
+            failures = [str(each) for each in await look_up_hosts(differing) if each.error]
+            if not failures:
+                return
+            self._log.warn("failed to resolve this member's peer URL; retrying", errors=failures)
+            await asyncio.sleep(_SLOW_POLL_INTERVAL_S)
 
     async def _decide_until_done(self) -> MemberIdentity | None:
         started = self._loop.time()
@@ -264,7 +283,7 @@ class StartupProcedure:
             verify=disk in (DataDirState.STALE, DataDirState.CORRUPT),
         )
         ask = self._environment.call_peer
-        return self._with_listed_local_member(
+        return await self._with_listed_local_member(
             await probe(ask, urls, request, summary.cluster_id, summary.compare)
         )
 
@@ -272,10 +291,13 @@ class StartupProcedure:
         """Probes a URL of `--join`, which is either a peer URL or a client URL."""
         reply = await self._probe((url,))
         if reply.outcome in (ProbeOutcome.UNREACHABLE, ProbeOutcome.TIMED_OUT):
-            return self._with_listed_local_member(await self._join_client.list_members(url))
+            return await self._with_listed_local_member(await self._join_client.list_members(url))
         return reply
 
-    def _with_listed_local_member(self, reply: ProbeResult) -> ProbeResult:
+    async def _with_listed_local_member(self, reply: ProbeResult) -> ProbeResult:
+        listed = [sorted_peer_urls(each.peerURLs) for each in reply.state.members]
+        if listed and self._own_urls not in listed:
+            await look_up_hosts(chain(self._own_urls, *listed))
         slot = decision.find_member_by_peer_urls(reply.state.members, self._own_urls)
         if entry := decision.find_invitation(self._local_state, self._config, reply):
             self._registered_urls[reply.urls] = sorted_peer_urls(entry.peer_urls)

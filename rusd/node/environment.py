@@ -61,7 +61,7 @@ def _open_channel(endpoint: str, options: Options) -> "GrpcChannel":
     from rusd.client.asyncio_runtime import AsyncioRuntime
     from rusd.client.dialing import channel_arguments
 
-    return AsyncioRuntime().channel(*channel_arguments(endpoint, options))
+    return AsyncioRuntime().channel(*channel_arguments(endpoint, options, may_block=False))
 
 
 class JoinableThread(Protocol):

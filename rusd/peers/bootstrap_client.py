@@ -38,9 +38,9 @@ async def call_as_non_member(
     """Calls a peer RPC method from a process that is not a cluster member, trying each of the peer
     `urls` until one succeeds. Returns the response body.
 
-    The method must be registered as public. If all URLs fail, raises the last PeerCallError or
-    PeerUnreachableError. Raises TimeoutError after `timeout` seconds, and HandshakeRejectedError if
-    the cluster requires a newer version.
+    The method must be registered as public. If all URLs fail, raises the last PeerCallError,
+    PeerUnreachableError or TimeoutError. Raises TimeoutError after `timeout` seconds, and
+    HandshakeRejectedError if the cluster requires a newer version.
     """
     context = TransportContext(
         0,
@@ -67,7 +67,10 @@ async def call_as_non_member(
                         and failure.reason == RejectReason.PROTOCOL
                     ):
                         raise
-                    error = partial(PeerUnreachableError, f"{url}: {failure}")
+                    kind = (
+                        TimeoutError if isinstance(failure, TimeoutError) else PeerUnreachableError
+                    )
+                    error = partial(kind, f"{url}: {failure}")
                     continue
                 call = _OneShotCall()
                 try:

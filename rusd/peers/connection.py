@@ -97,8 +97,10 @@ class SecureDialer(Protocol):
         protocol: asyncio.Protocol,
         address: str = "",
         source: str = "",
+        *,
+        timeout_s: float,
     ) -> None:
-        """Connects `protocol` to `host` over TLS.
+        """Connects `protocol` to `host` over TLS, with `timeout_s` for each step.
 
         `address`, if given, is dialed instead of resolving `host`. `source` is the local address to
         bind. Raises OSError, including when the certificate is not valid for `host` or its names

@@ -18,7 +18,7 @@ from rusd.peers.protocol import (
     decode_hello_response,
     encode_hello,
 )
-from rusd.wire.address import connect, join_host_port
+from rusd.wire.address import connect
 
 
 async def dial(
@@ -41,22 +41,20 @@ async def dial(
         raise OSError(f"no TLS is configured for {url}")
     connection = PeerConnection(context, handshake)
     address = address or parsed_url.host
-    operation = f"dial {join_host_port(address, parsed_url.port)}"
+    timeout_s = context.limits.connect_timeout
+    port = parsed_url.port
+    source = context.source_address
     try:
-        async with asyncio.timeout(context.limits.connect_timeout * (2 if tls_dialer else 1)):
-            if tls_dialer is not None:
-                await tls_dialer.connect(
-                    parsed_url.host, parsed_url.port, connection, address, context.source_address
-                )
-            else:
-                await connect(lambda: connection, address, parsed_url.port, context.source_address)
-        operation = f"{url}: waiting for the handshake response"
-        await _perform_handshake(context, connection, hello, handshake)
-    except TimeoutError:
-        connection.abort("handshake timed out")
-        raise TimeoutError(f"{operation}: i/o timeout") from None
-    except UnicodeError as error:
-        raise OSError(f"{operation}: {error}") from None
+        if tls_dialer is not None:
+            await tls_dialer.connect(
+                parsed_url.host, port, connection, address, source, timeout_s=2 * timeout_s
+            )
+        else:
+            await connect(lambda: connection, address, port, timeout_s, source)
+        try:
+            await _perform_handshake(context, connection, hello, handshake)
+        except TimeoutError:
+            raise TimeoutError(f"{url}: waiting for the handshake response: i/o timeout") from None
     except BaseException:
         connection.abort("dial aborted")
         raise

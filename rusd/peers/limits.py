@@ -18,7 +18,9 @@ class PeerLimits:
     write_timeout: float = 5.0
     """A connection that has queued data but cannot send any for this long is closed."""
     connect_timeout: float = 2.0
-    """The time for opening a TCP connection, as in etcd. A TLS handshake adds as much again."""
+    """The time for a lookup, and for opening a TCP connection, as in etcd. With TLS, these and the
+    handshake each get twice as much.
+    """
     hello_timeout: float = 5.0
     max_backoff: float = 1.0
     """Maximum delay between reconnection attempts. The first delay is 1/20 of this."""

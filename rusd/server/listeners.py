@@ -17,7 +17,7 @@ from rusd.api.interceptors import RejectedStreamHandler
 from rusd.api.method_permissions import ACCESS_LEVELS
 from rusd.auth.token_provider import TokenProviderFactory
 from rusd.config import Config, ConfigError
-from rusd.maintenance.member_checks import check_certificates
+from rusd.maintenance.member_checks import check_ca_renewals, check_certificates
 from rusd.membership.decision import Wait
 from rusd.peers.protocol import BAD_CERTIFICATE_FRAME
 from rusd.peers.transport import PeerTransport
@@ -98,6 +98,7 @@ class Listeners:
         self._metrics_history = metrics_history = MetricsHistory()
         if tls.expiry is not None:
             member.diagnostics.append(partial(check_certificates, tls.expiry.expiring))
+            member.diagnostics.append(partial(check_ca_renewals, tls.ca_problems))
         has_console = config.enable_console and config.enable_grpc_gateway
         console: dict[str, HttpHandler] = {}
         if has_console:

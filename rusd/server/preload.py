@@ -41,6 +41,8 @@ def preload_for_flags(config: Config) -> None:
         configure_grpc()
         import_module("rusd.client.api")
         import_module("rusd.client.connection")
+    if config.peer_trusted_ca_file or config.peer_client_cert_auth:  # for reverse lookups
+        import_module("dns.resolver")
     if config.standby_of:
         configure_grpc()
         import_module("rusd.client.asyncio_runtime")

@@ -23,7 +23,7 @@ def _validate_and_run(args: Sequence[str]) -> NoReturn:
     """Validates the flags, runs the member, and exits. Raises ConfigError."""
     config = load(args, os.environ)
     if not config.uses_discovery and not _has_data(config):
-        check_bootstrap(config)
+        check_bootstrap(config, may_resolve_later=True)
     if config.uses_tls:
         from rusd.tls.config import validate_tls_flags  # slow to import
 

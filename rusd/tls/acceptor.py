@@ -52,7 +52,7 @@ class TlsAcceptor:
     ) -> None:
         self._endpoint = endpoint
         self._contexts = contexts
-        self._verifier = verifier
+        self.verifier = verifier
         self._common_name_is_user = common_name_is_user
         self._log = log
         self._limits = limits
@@ -114,11 +114,11 @@ class TlsAcceptor:
             self._reject(transport, describe_tls_error(error))
             return
         try:
-            self._verifier.check_inbound(transport.ssl)
+            self.verifier.check_inbound(transport.ssl)
         except (OSError, ValueError) as failure:
             self._reject(transport, describe_tls_error(failure), rejection)
             return
-        if self._verifier.requires_address_check:
+        if self.verifier.requires_address_check:
             self._address_check_tasks.start(self._check_address(factory, rejection, transport))
         else:
             self._accept(factory, transport)
@@ -127,7 +127,7 @@ class TlsAcceptor:
         self, factory: _ProtocolFactory, rejection: bytes, transport: TlsTransport
     ) -> None:
         try:
-            await self._verifier.check_address(transport.ssl, transport.address)
+            await self.verifier.check_address(transport.ssl, transport.address)
         except (OSError, ValueError) as failure:
             self._reject(transport, describe_tls_error(failure), rejection)
         else:

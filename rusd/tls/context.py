@@ -10,15 +10,18 @@ from rusd.tls.config import TlsConfig
 from rusd.tls.errors import CertificateExpiredError, TlsError
 from rusd.tls.key_usage import disable_purpose_check
 from rusd.tls.reload import check_key_pair, read_certificates
+from rusd.tls.trust_store import TrustStore
 
 _TLS_VERSIONS = {"TLS1.2": TLSVersion.TLSv1_2, "TLS1.3": TLSVersion.TLSv1_3}
 
 
-def server_context(settings: TlsConfig, *, expired: bool = False) -> ssl.SSLContext:
+def server_context(
+    settings: TlsConfig, *, expired: bool = False, trust: TrustStore | None = None
+) -> ssl.SSLContext:
     """Returns the SSL context for inbound connections.
 
     Raises TlsError if the certificate, key or CA files are unusable. An expired certificate is
-    accepted only if `expired` is set.
+    accepted only if `expired` is set. `trust` supplies the CAs instead of their file alone.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     _set_versions_and_ciphers(context, settings)
@@ -29,31 +32,33 @@ def server_context(settings: TlsConfig, *, expired: bool = False) -> ssl.SSLCont
     context.num_tickets = 0
     if settings.endpoint == "client":
         context.set_alpn_protocols(["h2", "http/1.1"])
-    _load_key_pair(context, settings.cert_file, settings.key_file, expired)
+    # The CAs come first, so that `trust` learns of a removal even if the key pair is unusable.
     if settings.requires_client_certificate:
-        _load_trusted_cas(context, settings.trusted_ca_file, ssl.Purpose.CLIENT_AUTH)
+        _load_trusted_cas(context, settings.trusted_ca_file, trust, ssl.Purpose.CLIENT_AUTH)
         context.verify_mode = ssl.CERT_REQUIRED
+    _load_key_pair(context, settings.cert_file, settings.key_file, expired)
     return context
 
 
-def dial_context(settings: TlsConfig, *, expired: bool = False) -> ssl.SSLContext:
+def dial_context(
+    settings: TlsConfig, *, expired: bool = False, trust: TrustStore | None = None
+) -> ssl.SSLContext:
     """Returns the SSL context for outbound connections.
 
     Raises TlsError if the certificate, key or CA files are unusable. An expired certificate is
-    accepted only if `expired` is set.
+    accepted only if `expired` is set. `trust` supplies the CAs instead of their file alone.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     _set_versions_and_ciphers(context, settings)
-    context.hostname_checks_common_name = False
+    context.check_hostname = False  # `PeerCertVerifier.check_outbound` checks the name
+    if settings.self_signed:
+        context.verify_mode = ssl.CERT_NONE
+    else:
+        _load_trusted_cas(context, settings.trusted_ca_file, trust, ssl.Purpose.SERVER_AUTH)
     if settings.dial_cert_file:
         _load_key_pair(context, settings.dial_cert_file, settings.dial_key_file, expired)
     elif settings.cert_file:
         _load_key_pair(context, settings.cert_file, settings.key_file, expired)
-    if settings.self_signed:
-        context.check_hostname = False
-        context.verify_mode = ssl.CERT_NONE
-    else:
-        _load_trusted_cas(context, settings.trusted_ca_file, ssl.Purpose.SERVER_AUTH)
     return context
 
 
@@ -84,14 +89,17 @@ def _load_key_pair(context: ssl.SSLContext, cert_file: str, key_file: str, expir
         raise TlsError(f"{cert_file}, {key_file}: {error}") from None
 
 
-def _load_trusted_cas(context: ssl.SSLContext, file: str, purpose: ssl.Purpose) -> None:
+def _load_trusted_cas(
+    context: ssl.SSLContext, file: str, trust: TrustStore | None, purpose: ssl.Purpose
+) -> None:
     # As in Go, every certificate in the file is a trust anchor, even an intermediate CA.
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     disable_purpose_check(context)
     if not file:
         context.load_default_certs(purpose)
         return
-    ca_certificates = b"".join(each.public_bytes(Encoding.DER) for each in read_certificates(file))
+    anchors = read_certificates(file) if trust is None else trust.load()
+    ca_certificates = b"".join(each.public_bytes(Encoding.DER) for each in anchors)
     try:
         context.load_verify_locations(cadata=ca_certificates)
     except (OSError, ValueError) as error:

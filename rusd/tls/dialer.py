@@ -23,14 +23,14 @@ class TlsDialer:
         certificate must be valid for that name instead of the dialed host.
         """
         self._contexts = contexts
-        self._verifier = verifier
+        self.verifier = verifier
         self._server_name = server_name
 
     def with_server_name(self, server_name: str) -> "TlsDialer":
         """Returns a dialer with the same settings that requires certificates valid for
         `server_name`.
         """
-        return TlsDialer(self._contexts, self._verifier, server_name)
+        return TlsDialer(self._contexts, self.verifier, server_name)
 
     async def connect(
         self,
@@ -39,12 +39,15 @@ class TlsDialer:
         protocol: asyncio.Protocol,
         address: str = "",
         source: str = "",
+        *,
+        timeout_s: float = 10.0,
     ) -> None:
         """Connects `protocol` to `host` over TLS, and verifies the server's certificate as
         configured.
 
         `address`, if given, is dialed instead of resolving `host`. `source` is the local address to
-        bind. Raises OSError.
+        bind. The lookup, the connection and the handshake each get `timeout_s`. `protocol` gets its
+        transport only after all checks. Raises OSError.
         """
         loop = asyncio.get_running_loop()
         # Errors are set as results. If the caller were cancelled, asyncio would log an exception as
@@ -59,19 +62,23 @@ class TlsDialer:
         server_name = self._server_name or ("localhost" if is_unix_socket_path(host) else host)
         address = address or host
         target = join_host_port(address, port)
-        raw, transport = await connect(
-            lambda: TlsTransport(context, lambda _: None, on_handshake_done, server_name),
-            address,
-            port,
-            source,
-        )
         try:
-            error = await handshake_result
+            # RFC 6066, section 3: the name that is sent has no final dot.
+            indicated_name = server_name.removesuffix(".")
+            transport = TlsTransport(context, lambda _: None, on_handshake_done, indicated_name)
+        except (ValueError, TypeError) as invalid:
+            raise OSError(f"dial {target}: {invalid}") from None
+        raw, _ = await connect(lambda: transport, address, port, timeout_s, source)
+        try:
+            await asyncio.wait((handshake_result,), timeout=timeout_s)
+            if not handshake_result.done():
+                raise TimeoutError(f"dial {target}: TLS handshake: i/o timeout")
+            error = handshake_result.result()
             if error is not None:
                 raise ConnectionError(f"{target}: {describe_tls_error(error)}")
             if transport.is_closing():
                 raise ConnectionResetError(f"{target}: closed by the remote peer")
-            self._verifier.check_outbound(transport.ssl)
+            self.verifier.check_outbound(transport.ssl, server_name)
         except BaseException:
             raw.abort()
             raise

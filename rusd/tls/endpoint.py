@@ -64,7 +64,7 @@ def setup_peer_tls(config: Config, log: Logger) -> tuple[TlsAcceptor | None, Tls
     _warn_ignored_settings(settings, urls, log)
     verifier = PeerCertVerifier(settings, log)
     acceptor = _create_acceptor(settings, verifier, log) if secure_urls(urls) else None
-    contexts = _reloading_context(dial_context, settings, log)
+    contexts = _reloading_context(partial(dial_context, trust=verifier.trust), settings, log)
     return acceptor, TlsDialer(contexts, verifier)
 
 
@@ -80,7 +80,7 @@ def _create_acceptor(settings: TlsConfig, verifier: PeerCertVerifier, log: Logge
             "cipher-suites": list(settings.cipher_suites),
         },
     )
-    contexts = _reloading_context(server_context, settings, log)
+    contexts = _reloading_context(partial(server_context, trust=verifier.trust), settings, log)
     common_name_is_user = settings.endpoint == "client" and settings.client_cert_auth
     limits = (
         HandshakeLimits()

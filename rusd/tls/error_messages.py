@@ -1,6 +1,12 @@
 """Formats TLS errors for the log, in wording close to Go's and etcd's."""
 
 import ssl
+from typing import Final
+
+_UNKNOWN_ISSUER_CODE: Final = 20  # X509_V_ERR_UNABLE_TO_GET_ISSUER_CERT_LOCALLY
+_UNKNOWN_ISSUER_HINT: Final = (
+    " (its CA is not trusted, or was renewed with another key identifier or serial number)"
+)
 
 
 def describe_tls_error(error: Exception) -> str:
@@ -8,7 +14,8 @@ def describe_tls_error(error: Exception) -> str:
     if not isinstance(error, ssl.SSLError):
         return str(error) or type(error).__name__
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"tls: failed to verify certificate: {error.verify_message}"
+        hint = _UNKNOWN_ISSUER_HINT if error.verify_code == _UNKNOWN_ISSUER_CODE else ""
+        return f"tls: failed to verify certificate: {error.verify_message}{hint}"
     reason = error.reason or ""
     if "_ALERT_" in reason:
         return f"remote error: tls: {reason.partition('_ALERT_')[2].lower().replace('_', ' ')}"

@@ -1,6 +1,13 @@
 """Errors raised for an unusable TLS configuration."""
 
+from typing import Final
+
 from rusd.config import ConfigError
+
+CA_RENEWAL_ADVICE: Final = (
+    "Append the previous CA certificate to the CA file, until all certificates that it issued are "
+    "replaced: see docs/security/tls.md"
+)
 
 
 class TlsError(ConfigError):

@@ -40,6 +40,11 @@ class TlsEndpoints(NamedTuple):
         """
         return _wrapper_for(self.peers, address, rejection)
 
+    def ca_problems(self) -> list[str]:
+        """Returns the `TrustStore.problems` of the client and the peer endpoint."""
+        stores = [each.verifier.trust for each in (self.clients, self.dialer) if each is not None]
+        return list(dict.fromkeys(problem for store in stores for problem in store.problems()))
+
     def stop(self) -> None:
         """Aborts all pending handshakes."""
         for acceptor in (self.clients, self.peers):

@@ -3,7 +3,7 @@
 import datetime
 import os
 from collections.abc import Callable, Sequence
-from typing import Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -15,6 +15,15 @@ from cryptography.hazmat.primitives.serialization import (
 
 from rusd.runtime.log import Logger
 from rusd.tls.errors import CertificateExpiredError, TlsError
+
+CERTIFICATE_PARSE_ERRORS: Final = (
+    ValueError,
+    UnsupportedAlgorithm,
+    x509.DuplicateExtension,
+    x509.InvalidVersion,
+    x509.UnsupportedGeneralNameType,
+)
+"""What cryptography raises, at the first use of a field, for a certificate that OpenSSL accepts."""
 
 T = TypeVar("T")
 _FileVersion = tuple[int, int, int, int] | None

@@ -2,7 +2,7 @@
 standby use for HTTP requests and connection checks.
 """
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
     from http.client import HTTPConnection
@@ -10,19 +10,43 @@ if TYPE_CHECKING:
 
     from rusd.config.url import Url
 
+_HOSTNAME_MISMATCH_CODE: Final = 62  # X509_V_ERR_HOSTNAME_MISMATCH
+
 
 def client_ssl_context(ca_file: str, cert: str, key: str, *, verify: bool = True) -> "SSLContext":
-    """Returns a client SSL context. If `ca_file` is empty, it trusts the system's CAs. Raises
-    OSError.
+    """Returns a client SSL context, for `wrap_socket` only. If `ca_file` is empty, it trusts the
+    system's CAs. Raises OSError.
     """
     import ssl  # imported lazily: plaintext connections do not need it
+
+    from rusd.tls.host_names import describe_mismatch, is_valid_for
+
+    class NameCheckingSocket(ssl.SSLSocket):
+        def do_handshake(self, block: bool = False) -> None:
+            super().do_handshake(block)
+            alt_names: Any = (self.getpeercert() or {}).get("subjectAltName", ())
+            names = [name for kind, name in alt_names if kind == "DNS"]
+            addresses = [name for kind, name in alt_names if kind == "IP Address"]
+            host = self.server_hostname or ""
+            if not is_valid_for(host, names, addresses):
+                message = describe_mismatch(host, names + addresses)
+                error = ssl.SSLCertVerificationError(ssl.SSL_ERROR_SSL, message)
+                error.verify_code = _HOSTNAME_MISMATCH_CODE
+                error.verify_message = message
+                raise error
+            if not is_valid_for(host, [each for each in names if "*" not in each], addresses):
+                from rusd.tls.verify import check_issuers, peer_chain  # slow to import
+
+                check_issuers(peer_chain(self, "verified"))
 
     context = ssl.create_default_context(cafile=ca_file or None)
     # Since Python 3.13 this flag is on by default, and rejects CAs that etcdctl accepts.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     context.set_alpn_protocols(["h2"])
-    if not verify:
-        context.check_hostname = False
+    context.check_hostname = False
+    if verify:
+        context.sslsocket_class = NameCheckingSocket
+    else:
         context.verify_mode = ssl.CERT_NONE
     if cert:
         # Without a password callback, OpenSSL would prompt at the terminal.

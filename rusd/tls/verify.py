@@ -4,27 +4,39 @@ and revocation.
 
 import asyncio
 import datetime
-import ipaddress
-import socket
 import ssl
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, cast
 
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from rusd.runtime.log import Logger
+from rusd.runtime.resolver import LookupResult, look_up_address, look_up_host, parse_ip_address
 from rusd.tls.config import TlsConfig
+from rusd.tls.host_names import describe_mismatch, is_valid_for
 from rusd.tls.key_usage import allows_usage
-from rusd.tls.reload import FileReloader, read_crl
+from rusd.tls.reload import CERTIFICATE_PARSE_ERRORS, FileReloader, read_crl
+from rusd.tls.trust_store import TrustStore, find_extension
 
 _DNS_TIMEOUT_S = 5.0
+"""How long a dialing peer waits. The results of slower lookups serve its next attempt."""
+_MAX_SESSIONS = 20 * 1024  # the size of OpenSSL's session cache
 _ENCODING_DER = 2  # ENCODING_DER in Python's module _ssl
 
 
 class CertificateRejectedError(OSError):
     """The remote certificate was rejected. The message gives the reason."""
+
+
+@contextmanager
+def _rejecting_malformed() -> Iterator[None]:
+    try:
+        yield
+    except CERTIFICATE_PARSE_ERRORS as error:
+        raise CertificateRejectedError(f"x509: malformed certificate: {error}") from None
 
 
 class PeerCertVerifier:
@@ -37,6 +49,9 @@ class PeerCertVerifier:
         file cannot be read.
         """
         self._settings = settings
+        self.trust = TrustStore(settings, log)
+        self._resumable_chains: dict[x509.Certificate, list[x509.Certificate]] = {}
+        """The verified chains of recent TLS 1.2 clients, by their leaf."""
         self._crl: FileReloader[x509.CertificateRevocationList] | None = None
         if settings.crl_file:
             file = settings.crl_file
@@ -49,6 +64,7 @@ class PeerCertVerifier:
         """
         return self._settings.verify_client_address and self._settings.requires_client_certificate
 
+    @_rejecting_malformed()
     def check_inbound(self, connection: ssl.SSLObject) -> None:
         """Checks an inbound certificate's expiry, key usage, names and revocation status.
 
@@ -57,7 +73,8 @@ class PeerCertVerifier:
         certificate = _peer_certificate(connection)
         if certificate is not None:
             _check_not_expired(certificate)
-            _check_usage(connection, ExtendedKeyUsageOID.CLIENT_AUTH)
+            chain = self._client_chain(connection, certificate)
+            self._check_chain(chain, ExtendedKeyUsageOID.CLIENT_AUTH)
             self._check_names(certificate)
             self._check_revoked(connection)
 
@@ -69,16 +86,47 @@ class PeerCertVerifier:
         if certificate is not None:
             await _check_address(certificate, address)
 
-    def check_outbound(self, connection: ssl.SSLObject) -> None:
-        """Checks the key usage and names of a dialed server's certificate, as etcd does.
-
-        Raises CertificateRejectedError.
+    @_rejecting_malformed()
+    def check_outbound(self, connection: ssl.SSLObject, host: str) -> None:
+        """Checks that a dialed server's certificate is valid for `host`, which OpenSSL has not
+        done, and its key usage and allowed names. Raises CertificateRejectedError.
         """
         certificate = _peer_certificate(connection)
-        if certificate is not None:
-            if not self._settings.self_signed:
-                _check_usage(connection, ExtendedKeyUsageOID.SERVER_AUTH)
-            self._check_names(certificate)
+        if certificate is None:
+            raise CertificateRejectedError("tls: the server has sent no certificate")
+        if not self._settings.self_signed:
+            if not matches_host(certificate, host):
+                names, addresses = _subject_alt_names(certificate)
+                mismatch = describe_mismatch(host, names + addresses)
+                raise CertificateRejectedError(f"tls: failed to verify certificate: {mismatch}")
+            self._check_chain(peer_chain(connection, "verified"), ExtendedKeyUsageOID.SERVER_AUTH)
+        self._check_names(certificate)
+
+    def _client_chain(
+        self, connection: ssl.SSLObject, leaf: x509.Certificate
+    ) -> list[x509.Certificate]:
+        """Returns the verified chain. OpenSSL has none for a resumed session, and lets a client
+        resume even one that these checks have rejected.
+        """
+        chains = self._resumable_chains
+        if connection.version() != "TLSv1.2":
+            return peer_chain(connection, "verified")
+        earlier = chains.pop(leaf, [])
+        chains[leaf] = peer_chain(connection, "verified") or earlier
+        if len(chains) > _MAX_SESSIONS:
+            del chains[next(iter(chains))]
+        return chains[leaf]
+
+    def _check_chain(self, chain: list[x509.Certificate], usage: x509.ObjectIdentifier) -> None:
+        if not allows_usage(chain, usage):
+            raise CertificateRejectedError(
+                "tls: failed to verify certificate: unsuitable certificate purpose"
+            )
+        if not chain or not self.trust.admits(chain):
+            raise CertificateRejectedError(
+                "tls: failed to verify certificate: its CA has expired, or is no longer trusted"
+            )
+        check_issuers(chain)
 
     def _check_names(self, certificate: x509.Certificate) -> None:
         names = self._settings.allowed_common_names
@@ -92,7 +140,7 @@ class PeerCertVerifier:
         if self._crl is None:
             return
         revocations = self._crl.get()
-        for certificate in _peer_chain(connection, "unverified"):
+        for certificate in peer_chain(connection, "unverified"):
             serial = certificate.serial_number
             if revocations.get_revoked_certificate_by_serial_number(serial) is not None:
                 raise CertificateRejectedError(f"transport: certificate serial {serial:x} revoked")
@@ -111,20 +159,12 @@ def _check_not_expired(certificate: x509.Certificate) -> None:
         raise CertificateRejectedError("tls: failed to verify certificate: certificate has expired")
 
 
-def _check_usage(connection: ssl.SSLObject, usage: x509.ObjectIdentifier) -> None:
-    chain = _peer_chain(connection, "verified") or _peer_chain(connection, "unverified")
-    if not allows_usage(chain, usage):
-        raise CertificateRejectedError(
-            "tls: failed to verify certificate: unsuitable certificate purpose"
-        )
-
-
 def _common_name(certificate: x509.Certificate) -> str:
     names = certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
     return str(names[-1].value) if names else ""
 
 
-def _peer_chain(connection: ssl.SSLObject, which: str) -> list[x509.Certificate]:
+def peer_chain(connection: ssl.SSLObject | ssl.SSLSocket, which: str) -> list[x509.Certificate]:
     """Returns the remote certificate chain, leaf first.
 
     `which` is "unverified" for the chain as it was sent, or "verified" for the chain up to the
@@ -139,43 +179,40 @@ def _peer_chain(connection: ssl.SSLObject, which: str) -> list[x509.Certificate]
     return [x509.load_der_x509_certificate(each) for each in chain]
 
 
-def matches_host(certificate: x509.Certificate, host: str) -> bool:
-    """Returns whether a certificate's subject alternative names match a hostname or IP address (RFC
-    6125).
+@_rejecting_malformed()
+def check_issuers(chain: Sequence[x509.Certificate]) -> None:
+    """Raises CertificateRejectedError for the verified chains that only Go rejects: a root is not
+    marked as a CA, or a wildcard or a final dot evades a name that a CA excludes.
     """
-    names, addresses = _subject_alt_names(certificate)
-    try:
-        return ipaddress.ip_address(host.strip("[]")) in addresses
-    except ValueError:
-        return any(_matches_dns_pattern(name, host) for name in names)
+    names, _ = _subject_alt_names(chain[0])
+    for issuer in chain[1:]:
+        is_ca = issuer.version is x509.Version.v1 or find_extension(issuer, x509.BasicConstraints)
+        constraints = find_extension(issuer, x509.NameConstraints)
+        subtrees = (constraints.excluded_subtrees or ()) if constraints else ()
+        is_evaded = any(
+            name.endswith(".") or is_valid_for(excluded.value, [name], ())
+            for excluded in subtrees
+            if isinstance(excluded, x509.DNSName)
+            for name in names
+        )
+        if is_evaded or not is_ca:
+            raise CertificateRejectedError(
+                f"tls: failed to verify certificate: {issuer.subject.rfc4514_string()} is not "
+                "authorized to sign it"
+            )
 
 
-def _subject_alt_names(
-    certificate: x509.Certificate,
-) -> tuple[list[str], list[ipaddress.IPv4Address | ipaddress.IPv6Address]]:
-    try:
-        value = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except x509.ExtensionNotFound:
+def matches_host(certificate: x509.Certificate, host: str) -> bool:
+    """Returns whether a certificate is valid for a host name or an IP address."""
+    return is_valid_for(host, *_subject_alt_names(certificate))
+
+
+def _subject_alt_names(certificate: x509.Certificate) -> tuple[list[str], list[str]]:
+    """Returns a certificate's DNS names and IP addresses."""
+    if (value := find_extension(certificate, x509.SubjectAlternativeName)) is None:
         return [], []
     addresses = value.get_values_for_type(x509.IPAddress)
-    return value.get_values_for_type(x509.DNSName), [
-        each
-        for each in addresses
-        if isinstance(each, ipaddress.IPv4Address | ipaddress.IPv6Address)
-    ]
-
-
-def _matches_dns_pattern(pattern: str, host: str) -> bool:
-    """Returns whether `host` matches a DNS name pattern. A wildcard matches only the whole first
-    label.
-    """
-    wanted = host.lower().removesuffix(".").split(".")
-    given = pattern.lower().removesuffix(".").split(".")
-    if len(wanted) != len(given) or "" in wanted:
-        return False
-    if given[0] == "*" and len(given) > 1:
-        return wanted[1:] == given[1:]
-    return wanted == given
+    return value.get_values_for_type(x509.DNSName), list(map(str, addresses))
 
 
 async def _check_address(certificate: x509.Certificate, address: str) -> None:
@@ -185,49 +222,43 @@ async def _check_address(certificate: x509.Certificate, address: str) -> None:
     names, addresses = _subject_alt_names(certificate)
     if not names and not addresses:
         return
-    try:
-        if ipaddress.ip_address(address) in addresses:
-            return
-    except ValueError:
-        raise CertificateRejectedError(f'tls: "{address}" is not an IP address') from None
+    if parse_ip_address(address) is None:
+        raise CertificateRejectedError(f'tls: "{address}" is not an IP address')
+    if is_valid_for(address, (), addresses):
+        return
     if not names:
-        valid_for = ", ".join(map(str, addresses))
-        raise CertificateRejectedError(f"x509: certificate is valid for {valid_for}, not {address}")
-    try:
-        async with asyncio.timeout(_DNS_TIMEOUT_S):
-            found = await _address_matches_names(address, names)
-    except TimeoutError:
-        found = False
-    if not found:
-        quoted = " ".join(f'"{name}"' for name in names)
-        raise CertificateRejectedError(
-            f'tls: "{address}" does not match any of DNSNames [{quoted}]'
-        )
+        raise CertificateRejectedError(describe_mismatch(address, addresses))
+    await _check_address_in_dns(address, names)
 
 
-async def _address_matches_names(address: str, names: Sequence[str]) -> bool:
-    """Returns whether `address` reverse-resolves to one of `names`, or one of `names` resolves to
-    it.
+async def _check_address_in_dns(address: str, names: Sequence[str]) -> None:
+    """Raises CertificateRejectedError unless one of `names` resolves to `address`, or `address` to
+    one of them (etcd's `isHostInDNS`). All lookups run at once, and the first match ends the wait.
     """
-    loop = asyncio.get_running_loop()
+    exact = [name for name in names if name.isascii() and not name.startswith("*.")]
+    suffixes = tuple(name[1:] for name in names if name.startswith("*."))
+    lookups = [look_up_address(address), *map(look_up_host, exact)]
+    reverse, *forward = [asyncio.create_task(each.wait(_DNS_TIMEOUT_S)) for each in lookups]
+
+    def matches(task: "asyncio.Task[LookupResult]") -> bool:
+        records = task.result().records
+        if task is reverse:
+            return any(name in exact or name.endswith(suffixes) for name in records)
+        return is_valid_for(address, (), records)
+
+    pending = {reverse, *forward}
     try:
-        host, _ = await loop.getnameinfo((address, 0), socket.NI_NAMEREQD)
-    except OSError:
-        host = ""
-    reverse_name = host.removesuffix(".")
-    if reverse_name and any(
-        reverse_name.endswith(name[1:]) if name.startswith("*.") else reverse_name == name
-        for name in names
-    ):
-        return True
-    wanted = ipaddress.ip_address(address)
-    for name in names:
-        if name.startswith("*."):
-            continue
-        try:
-            found = await loop.getaddrinfo(name, None, type=socket.SOCK_STREAM)
-        except (OSError, UnicodeError):
-            continue
-        if any(ipaddress.ip_address(host) == wanted for *_, (host, *_) in found):
-            return True
-    return False
+        while pending:
+            done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+            if any(map(matches, done)):
+                return
+    finally:
+        for task in pending:
+            task.cancel()
+    results = [task.result() for task in (reverse, *forward)]
+    failed = [each for each in results if not each.is_conclusive]
+    verdict = "cannot be checked against" if failed else "does not match any of"
+    quoted = " ".join(f'"{name}"' for name in names)
+    raise CertificateRejectedError(
+        f'tls: "{address}" {verdict} DNSNames [{quoted}] ({"; ".join(map(str, results))})'
+    )

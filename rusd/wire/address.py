@@ -2,15 +2,18 @@
 
 import asyncio
 import ipaddress
+import os
 import socket
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from typing import Any, Final
 
-_lookups: Final[
-    dict[tuple[asyncio.AbstractEventLoop, str], "asyncio.Task[list[str] | Exception]"]
-] = {}
-"""The DNS lookups in progress, by event loop and host name."""
+import aiohappyeyeballs
+
+from rusd.runtime.resolver import look_up_host
+
+_ATTEMPT_DELAY_S: Final = 0.25
+"""The time after which the next address is tried too (RFC 8305, section 5)."""
 
 
 def is_unix_socket_path(host: str) -> bool:
@@ -19,51 +22,54 @@ def is_unix_socket_path(host: str) -> bool:
 
 
 async def connect(
-    protocol_factory: Callable[[], Any], host: str, port: int, source: str = ""
+    protocol_factory: Callable[[], Any], host: str, port: int, timeout_s: float, source: str = ""
 ) -> tuple[Any, Any]:
     """Opens a TCP or Unix socket connection, and returns its transport and protocol.
 
-    `source` is the local IP address to bind; if it is empty, the OS chooses one. Raises OSError.
+    The lookup gets `timeout_s`, and so does each of the staggered attempts. `source` is the local
+    IP address to bind; if it is empty, the OS chooses one. Raises OSError, which names the lookup
+    or the addresses. That is TimeoutError if they or the name server gave no result.
     """
     loop = asyncio.get_running_loop()
+    operation = f"dial {join_host_port(host, port)}"
     if is_unix_socket_path(host):
-        return await loop.create_unix_connection(protocol_factory, host)
-    local = (source, 0) if source else None
-    *others, last = await _resolve(host)
-    for address in others:
-        with suppress(OSError):
-            return await loop.create_connection(protocol_factory, address, port, local_addr=local)
-    return await loop.create_connection(protocol_factory, last, port, local_addr=local)
+        async with _naming_errors(operation, timeout_s):
+            return await loop.create_unix_connection(protocol_factory, host)
+    found = await look_up_host(host).wait(timeout_s)
+    if found.error:
+        raise (OSError if found.is_conclusive else TimeoutError)(f"{operation}: {found}")
+    if found.records != (host,):
+        operation += f" at {' and '.join(found.records)}"
+    async with _naming_errors(operation, timeout_s + _ATTEMPT_DELAY_S * (len(found.records) - 1)):
+        connected = await aiohappyeyeballs.start_connection(
+            [_address_info(each, port) for each in found.records],
+            local_addr_infos=[_address_info(source, 0)] if source else None,
+            happy_eyeballs_delay=_ATTEMPT_DELAY_S,
+        )
+    try:
+        return await loop.create_connection(protocol_factory, sock=connected)
+    except BaseException:
+        connected.close()
+        raise
 
 
-async def _resolve(host: str) -> list[str]:
-    """Returns the IP addresses of a host, at least one. Raises OSError.
+def _address_info(address: str, port: int) -> Any:
+    flags = socket.AI_NUMERICHOST  # it only parses the address and its zone
+    return socket.getaddrinfo(address, port, type=socket.SOCK_STREAM, flags=flags)[0]
 
-    A lookup cannot be cancelled. If `create_connection` made it, uvloop would report a failure
-    after the caller's timeout as an unhandled exception, and each retry would queue another lookup
-    ahead of those for other hosts. Here, retries share the lookup that is in progress.
-    """
-    with suppress(ValueError):
-        ipaddress.ip_address(host)
-        return [host]
-    loop = asyncio.get_running_loop()
-    key = loop, host
 
-    async def look_up() -> list[str] | Exception:
-        try:
-            found = await loop.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-            return [str(address[0]) for *_, address in found]
-        except (OSError, UnicodeError) as error:
-            return error
-        finally:
-            del _lookups[key]
-
-    if key not in _lookups:
-        _lookups[key] = loop.create_task(look_up())
-    result = await asyncio.shield(_lookups[key])
-    if isinstance(result, Exception):
-        raise result
-    return result
+@asynccontextmanager
+async def _naming_errors(operation: str, timeout_s: float) -> AsyncIterator[None]:
+    """Limits the time of a block, and puts `operation` before its error, whose type stays."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            yield
+    except OSError as error:
+        error.__traceback__ = None  # a frame of aiohappyeyeballs refers to it, which is a cycle
+        reason = os.strerror(error.errno) if error.errno and error.errno > 0 else str(error)
+        raise type(error)(f"{operation}: {reason or 'i/o timeout'}") from None
+    except (RuntimeError, UnicodeError) as error:  # from uvloop, and for a malformed zone
+        raise OSError(f"{operation}: {error}") from None
 
 
 def join_host_port(host: str, port: int) -> str:

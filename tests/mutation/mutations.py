@@ -582,6 +582,37 @@ MUTATIONS: Final = {
         "_rename(temporary, directory, leaf)",
         (f"{_DIRECTORY}::test_create_without_hard_links",),
     ),
+    # Names and certificates.
+    "dials-any-name": SourceMutation(
+        "tls/verify.py",
+        "if not matches_host(certificate, host):",
+        "if False:",
+        ("tests/unit/tls/test_host_names.py",),
+    ),
+    "tools-accept-any-name": SourceMutation(
+        "tls/trust.py",
+        "context.sslsocket_class = NameCheckingSocket",
+        "pass",
+        ("tests/unit/tls/test_host_names.py",),
+    ),
+    "forgets-a-renewed-ca": SourceMutation(
+        "tls/trust_store.py",
+        "return [*current, *self._renewals]",
+        "return current",
+        ("tests/unit/tls/test_trust_store.py",),
+    ),
+    "keeps-a-removed-ca": SourceMutation(
+        "tls/trust_store.py",
+        "new.public_key() == old.public_key()",
+        "True",
+        ("tests/unit/tls/test_trust_store.py",),
+    ),
+    "keeps-a-restricted-ca": SourceMutation(
+        "tls/trust_store.py",
+        "_constraints(new) == _constraints(old)",
+        "True",
+        ("tests/unit/tls/test_trust_store.py",),
+    ),
     # Failed reads and diverged state machines.
     "scan-ends-at-an-error": SourceMutation(
         "mvcc/store/backend.py",

@@ -23,7 +23,10 @@ import click
 
 from tests.support.long_checks import FILTERS, WHOLE_RUN_SIZES, JobResult, ResultsPage
 
-_IMPLICIT_PARAMETERS: Final = {"CI", "MYPYC_OPT_LEVEL", "TLA2TOOLS", *FILTERS} - {"FAULTS_ARGS", "MUTATIONS"}
+_IMPLICIT_PARAMETERS: Final = {"CI", "MYPYC_OPT_LEVEL", "TLA2TOOLS", *FILTERS} - {
+    "FAULTS_ARGS",
+    "MUTATIONS",
+}
 """The variables that change what a job checks, although its command does not name them."""
 
 
@@ -131,6 +134,11 @@ SOAK: Final = {
         "python -m tests.faults --seed $SEED $FAULTS_ARGS",
         ("cc",),
         checks="a failure of each file system call, and a crash after it",
+    ),
+    "environments": Job(
+        "python -m tests.environments",
+        ("ip",),
+        checks="DNS faults, address families and certificates, against etcd",
     ),
     "cluster-faults": Job(
         f"{_CHAOS} --minutes $MINUTES --seed $SEED",

@@ -71,7 +71,7 @@ def log_loop_exceptions(loop: asyncio.AbstractEventLoop, log: Logger) -> None:
 
     def handle(_loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         error = context.get("exception")
-        fields: dict[str, object] = {"reason": context["message"]}
+        fields: dict[str, object] = {"reason": context.get("message", "")}
         if isinstance(error, BaseException):
             fields["error"] = error
             fields["stacktrace"] = "".join(traceback.format_exception(error))

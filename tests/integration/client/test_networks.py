@@ -170,6 +170,17 @@ def test_client_fails_over_between_the_addresses_of_one_name(
         frozen.restore()
 
 
+def test_client_tries_ipv4_before_ipv6_has_timed_out(
+    connect: ClientFactory, proxies: Proxies, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    frozen, healthy = proxies
+    frozen.freeze()
+    ports = [each.endpoint.rpartition(":")[2] for each in (frozen, healthy)]
+    addresses = [f"[::ffff:127.0.0.1]:{ports[0]}", f"127.0.0.1:{ports[1]}"]
+    monkeypatch.setattr("rusd.client.pool.resolve", lambda *_: addresses)
+    assert connect("member.test", dial_timeout=600).get("k", timeout=15) is None
+
+
 @pytest.mark.parametrize(
     ("endpoint", "target"),
     [("a", "a:2379"), ("https://a/", "a:2379"), ("[::1]", "[::1]:2379"), ("[::1]:1", "[::1]:1")],

@@ -52,10 +52,14 @@ def test_urls_are_compared_by_resolved_address(one: str, other: str, same: bool)
 def test_dual_stack_name_equals_its_ipv4_address(monkeypatch: pytest.MonkeyPatch) -> None:
     resolve = socket.getaddrinfo
 
-    def with_dual_stack_name(host: str, port: int) -> list[object]:
+    def with_dual_stack_name(host: str, port: int, **_: object) -> list[object]:
         hosts = ("::1", "10.0.0.1") if host == "name" else (host,)
         return [found for each in hosts for found in resolve(each, port)]
 
     monkeypatch.setattr(socket, "getaddrinfo", with_dual_stack_name)
     assert same_urls(["http://name:1"], ["http://10.0.0.1:1"])
     assert not same_urls(["http://name:1"], ["http://10.0.0.2:1"])
+
+
+def test_ipv6_zone_is_unescaped() -> None:
+    assert parse_url("http://[fe80::1%25eth0]:2380").host == "fe80::1%eth0"

@@ -150,7 +150,7 @@ async def test_dialer_verifies_server_name_override(
         dial = create_dialer(settings, logs.log)
         here = ("elsewhere.test", listener.port, Echo(), "127.0.0.1")
         await dial.with_server_name("localhost").connect(*here)
-        with pytest.raises(ConnectionError, match=r"not valid for 'example\.test'"):
+        with pytest.raises(OSError, match=r"not example\.test"):
             await dial.with_server_name("example.test").connect("localhost", listener.port, Echo())
 
 

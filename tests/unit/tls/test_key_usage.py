@@ -39,7 +39,7 @@ def connect_peers(certs: CertificateDirectory, *usages: x509.ObjectIdentifier) -
     accepted, dialed = handshake_in_memory(config, config)
     verifier = PeerCertVerifier(config, NULL_LOGGER)
     verifier.check_inbound(accepted)
-    verifier.check_outbound(dialed)
+    verifier.check_outbound(dialed, "localhost")
 
 
 @pytest.mark.skipif(

@@ -3,6 +3,7 @@ revocation.
 """
 
 import asyncio
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ from cryptography import x509
 from cluster.tls.authority import CertificateAuthority
 from rusd.tls import verify
 from rusd.tls.verify import CertificateRejectedError, PeerCertVerifier, matches_host
+from tests.support.fake_dns import fake_dns
 from tests.support.tls.certificates import CapturedLog, CertificateDirectory
 from tests.support.tls.handshake import handshake_in_memory
 
@@ -20,7 +22,8 @@ from tests.support.tls.handshake import handshake_in_memory
     [
         (["a.example"], "a.example", True),
         (["a.example"], "A.Example.", True),
-        (["A.example."], "a.example", True),
+        (["A.example."], "a.example.", True),
+        (["A.example."], "a.example", False),
         (["a.example"], "b.example", False),
         (["a.example"], "x.a.example", False),
         (["*.example"], "a.example", True),
@@ -85,16 +88,13 @@ def test_verifier_enforces_allowed_names(
     server, dialer = handshake_in_memory(
         settings, certs.peer_config(*client_cert_flags(certs, client))
     )
-    for check, end in ((verifier.check_inbound, server), (verifier.check_outbound, server)):
-        if error is None:
-            check(end)
-        else:
-            with pytest.raises(CertificateRejectedError, match=error):
-                check(end)
+    with pytest.raises(CertificateRejectedError, match=error) if error else nullcontext():
+        verifier.check_inbound(server)
     # The same allowed names apply to a dialed server.
-    if flags and "server" not in flags[0] and client == "client":
-        with pytest.raises(CertificateRejectedError):
-            verifier.check_outbound(dialer)
+    is_rejected = error or (flags and client == "client")
+    rejection = pytest.raises(CertificateRejectedError, match="authentication failed")
+    with rejection if is_rejected else nullcontext():
+        verifier.check_outbound(dialer, "localhost")
 
 
 def client_cert_flags(certs: CertificateDirectory, name: str) -> tuple[str, str]:
@@ -169,6 +169,20 @@ def test_source_address_must_match_subject_alt_names(
     else:
         with pytest.raises(CertificateRejectedError):
             asyncio.run(verify._check_address(certificate, address))
+
+
+async def test_stalled_lookups_neither_reject_nor_admit_a_peer(
+    authority: CertificateAuthority, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    certificate = authority.issue("x", ["stopped.test", "*.test", "running.test"]).certificate
+    with fake_dns() as dns:
+        dns.records["running.test"] = ("10.0.0.1",)
+        dns.stalled = {"10.0.0.1", "10.0.0.2", "stopped.test"}
+        monkeypatch.setattr(verify, "_DNS_TIMEOUT_S", None)
+        await asyncio.wait_for(verify._check_address(certificate, "10.0.0.1"), 20)
+        monkeypatch.setattr(verify, "_DNS_TIMEOUT_S", 0.01)
+        with pytest.raises(CertificateRejectedError, match=r"stopped\.test: no DNS response"):
+            await verify._check_address(certificate, "10.0.0.2")
 
 
 def test_verifier_rejects_expired_certificate(

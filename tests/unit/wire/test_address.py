@@ -3,11 +3,13 @@
 import asyncio
 import gc
 import socket
+import sys
 
 import pytest
 import uvloop
 
 from rusd.wire.address import client_network, connect
+from tests.support.fake_dns import fake_dns
 
 
 @pytest.mark.parametrize(
@@ -27,42 +29,45 @@ def test_client_network_is_ipv4_address_or_ipv6_prefix(remote: str, expected: st
 
 def test_lookup_that_fails_after_a_timeout_is_not_an_unhandled_exception() -> None:
     unhandled: list[object] = []
-    host = "no such host"  # the C library rejects it without asking a DNS server
 
     async def dial() -> None:
         loop = asyncio.get_running_loop()
         loop.set_exception_handler(lambda _, context: unhandled.append(context))
-        with pytest.raises(TimeoutError):
-            async with asyncio.timeout(0):
-                await connect(asyncio.Protocol, host, 1)
-        for _ in range(10):  # the first lookup is done by then
-            with pytest.raises(socket.gaierror):
-                await connect(asyncio.Protocol, host, 1)
+        with pytest.raises(TimeoutError, match="lookup peer: no DNS response"):
+            await connect(asyncio.Protocol, "peer", 1, 0)
+        dns.released.set()
+        with pytest.raises(OSError, match="lookup peer: server failure"):
+            await connect(asyncio.Protocol, "peer", 1, 20)
         gc.collect()
 
-    uvloop.run(dial())
+    with fake_dns() as dns:
+        dns.stalled.add("peer")
+        uvloop.run(dial())
     assert not unhandled
 
 
-async def test_retries_share_a_slow_lookup_and_try_each_address(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    loop = asyncio.get_running_loop()
-    lookups = []
-    resolved = asyncio.Event()
-
-    async def getaddrinfo(host: str, *_: object, **__: object) -> list[tuple[tuple[str, int]]]:
-        lookups.append(host)
-        await resolved.wait()
-        return [(("::1", 0),), (("127.0.0.1", 0),)]
-
-    monkeypatch.setattr(loop, "getaddrinfo", getaddrinfo)
-    with socket.create_server(("127.0.0.1", 0)) as server:
+async def test_retries_share_a_slow_lookup_and_try_each_address() -> None:
+    with fake_dns() as dns, socket.create_server(("127.0.0.1", 0)) as server:
+        dns.records["slow"] = ("::1", "127.0.0.1")
+        dns.stalled.add("slow")
         for _ in range(3):
             with pytest.raises(TimeoutError):
-                async with asyncio.timeout(0):
-                    await connect(asyncio.Protocol, "slow", 1)
-        loop.call_soon(resolved.set)
-        transport, _ = await connect(asyncio.Protocol, "slow", server.getsockname()[1])
+                await connect(asyncio.Protocol, "slow", 1, 0)
+        asyncio.get_running_loop().call_soon(dns.released.set)
+        transport, _ = await connect(asyncio.Protocol, "slow", server.getsockname()[1], 20)
         transport.close()
-    assert lookups == ["slow"]
+    assert dns.queries == ["slow"]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs 127.0.0.2, and Linux's backlog")
+async def test_silent_address_does_not_hide_the_next() -> None:
+    with fake_dns() as dns, socket.create_server(("127.0.0.1", 0)) as server:
+        silent = ("127.0.0.2", port := server.getsockname()[1])
+        # With its backlog full, a listener drops packets like a firewall.
+        with socket.create_server(silent, backlog=0), socket.create_connection(silent):
+            dns.records["peer"] = ("127.0.0.2",)
+            with pytest.raises(TimeoutError, match=r"dial peer:\d+ at 127\.0\.0\.2: i/o timeout"):
+                await connect(asyncio.Protocol, "peer", port, 1)
+            dns.records["peer"] += ("127.0.0.1",)
+            transport, _ = await connect(asyncio.Protocol, "peer", port, 20)
+            transport.close()

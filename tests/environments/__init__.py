@@ -1,0 +1,1 @@
+"""Compares rusd with etcd under DNS faults, address families, names and certificates."""
