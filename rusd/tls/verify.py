@@ -72,8 +72,9 @@ class PeerCertVerifier:
         """
         certificate = _peer_certificate(connection)
         if certificate is not None:
-            _check_not_expired(certificate)
             chain = self._client_chain(connection, certificate)
+            for each in chain:
+                _check_not_expired(each)
             self._check_chain(chain, ExtendedKeyUsageOID.CLIENT_AUTH)
             self._check_names(certificate)
             self._check_revoked(connection)
