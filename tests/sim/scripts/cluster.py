@@ -313,7 +313,7 @@ class ClusterScripts(SimulatedCluster):
             self._send(member, PutRequest(key=key, value=key))
         self._put(member)
         self.pinned_member = member
-        for number in range(200):  # distinct ranges make a broadcast long
+        for number in range(400):  # distinct ranges make a broadcast long
             end = b"\xff%d" % number
             self._watchers.append(WatchWorkload(self, "watcher", b"\0", end, reconnect_rate=0.0))
             self._watchers[-1].connect()
@@ -326,6 +326,7 @@ class ClusterScripts(SimulatedCluster):
         self._send(member, DeleteRangeRequest(key=KEYS[0], range_end=KEYS[5]))
         self.wait_for(lambda: storage.watchers.is_broadcasting, "a broadcast is in progress")
         self._send(member, DeleteRangeRequest(key=KEYS[5], range_end=b"\xff"))
+        self.wait_for(lambda: storage.keyspace.revision == revision + 2, "both are applied")
         self._put(member)
         self.compact_at(member, revision + 3)
         self.wait_for(lambda: storage.keyspace.compacted_revision > 0, "it is compacted")
