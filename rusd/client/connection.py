@@ -10,9 +10,12 @@ from rusd.client.runtime import Metadata, ThreadRuntime, run
 class SingleConnection:
     """A connection for a sequence of calls that must all reach the same server."""
 
-    def __init__(self, options: Options) -> None:
-        """Connects to the first endpoint within the dial timeout. Raises OSError."""
-        self._channel = ThreadRuntime().channel(*channel_arguments(options.endpoints[0], options))
+    def __init__(self, options: Options, *addresses: str) -> None:
+        """Connects to the first endpoint within the dial timeout, at one of its `ip:port`
+        `addresses` if they are given. Raises OSError.
+        """
+        arguments = channel_arguments(options.endpoints[0], options, *addresses)
+        self._channel = ThreadRuntime().channel(*arguments)
         try:
             self.call(PROBE_METHOD, b"", options.dial_timeout)
         except StatusError as status:

@@ -2,8 +2,10 @@
 
 import re
 import socket
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple, cast
+from urllib.parse import quote
 
 import grpc
 
@@ -22,7 +24,8 @@ class ChannelArguments(NamedTuple):
     options: ChannelOptions
 
 
-def _split_target(target: str) -> tuple[str, int]:
+def split_target(target: str) -> tuple[str, int]:
+    """Returns the host and the port of `host:port`. Raises OSError."""
     host, _, port = target.rpartition(":")
     if not port.isdecimal() or int(port) > _MAX_PORT:
         raise OSError(f"{target}: the port must be a number up to {_MAX_PORT}")
@@ -36,21 +39,18 @@ def resolve(endpoint: str, options: Options) -> list[str]:
     target, _ = options.address(endpoint)
     if target.startswith("unix:"):
         return [target]
-    found = socket.getaddrinfo(*_split_target(target), type=socket.SOCK_STREAM)
+    found = socket.getaddrinfo(*split_target(target), type=socket.SOCK_STREAM)
     numeric = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV
     pairs = (socket.getnameinfo(cast(Any, each[4]), numeric) for each in found)
     return [f"[{ip}]:{port}" if ":" in ip else f"{ip}:{port}" for ip, port in pairs]
 
 
-def channel_arguments(
-    endpoint: str, options: Options, address: str = "", *, may_block: bool = True
-) -> ChannelArguments:
-    """Returns the arguments for a gRPC channel to `endpoint`, or to one `address` of it from
-    `resolve`. Raises OSError.
+def channel_arguments(endpoint: str, options: Options, *addresses: str) -> ChannelArguments:
+    """Returns the arguments for a gRPC channel to `endpoint`, or to the first of its `ip:port`
+    `addresses` that accepts a connection. Raises OSError.
 
-    It reads the TLS files each time, so that new connections use rotated certificates. With
-    `insecure_skip_tls_verify` it connects to the member, and blocks. If it `may_block`, it also
-    does so for a host name with two labels: see `_short_wildcard`.
+    It reads the TLS files each time, so that new connections use rotated certificates. It connects
+    to the member, and blocks, with `insecure_skip_tls_verify` and for a host name with two labels.
     """
     target, secure = options.address(endpoint)
     if target.startswith(":"):
@@ -65,9 +65,12 @@ def channel_arguments(
         ("grpc.service_config_disable_resolution", 1),
     ]
     authority = target
-    target = address or target
+    target, *others = addresses = addresses or (target,)
+    if others:  # gRPC takes a list of one family, and staggers its attempts
+        mapped = (re.sub(r"^([\d.]+):", r"[::ffff:\1]:", each) for each in addresses)
+        target = f"ipv6:{quote(','.join(mapped), safe='[]:,')}"
     is_verified = secure and not options.insecure_skip_tls_verify
-    if is_verified and may_block and (wildcard := _short_wildcard(target, authority, options)):
+    if is_verified and (wildcard := _short_wildcard(addresses, authority, options)):
         settings.append(("grpc.ssl_target_name_override", wildcard))
     elif target != authority and (is_verified or not secure):
         settings.append(("grpc.default_authority", authority))  # also the name that TLS verifies
@@ -77,7 +80,7 @@ def channel_arguments(
         _read_pem(path) if path else None for path in (options.cacert, options.key, options.cert)
     )
     if options.insecure_skip_tls_verify:
-        ca_bundle, (name, *_) = _fetch_server_certificate(target, authority, options)
+        ca_bundle, (name, *_) = _fetch_server_certificate(addresses, authority, options)
         settings.append(("grpc.ssl_target_name_override", name))
     elif ca_bundle is None:
         ca_bundle = _system_ca_bundle()
@@ -85,7 +88,7 @@ def channel_arguments(
     return ChannelArguments(target, credentials, settings)
 
 
-def _short_wildcard(target: str, authority: str, options: Options) -> str:
+def _short_wildcard(addresses: Sequence[str], authority: str, options: Options) -> str:
     """Returns `*.etcd` if the host is `m1.etcd` and its certificate has that wildcard, else "".
 
     Go matches such a wildcard. gRPC does not, but can require a certificate with exactly that name.
@@ -93,7 +96,7 @@ def _short_wildcard(target: str, authority: str, options: Options) -> str:
     """
     if match := re.fullmatch(r"\w[\w-]*\.(\w[\w-]*)\.?:\d+", authority, re.ASCII):
         with suppress(OSError, ValueError):  # the channel reports why it cannot connect
-            _, names = _fetch_server_certificate(target, authority, options)
+            _, names = _fetch_server_certificate(addresses, authority, options)
             return next((name for name in names if name.lower() == f"*.{match[1].lower()}"), "")
     return ""
 
@@ -116,10 +119,17 @@ def _system_ca_bundle() -> bytes | None:
     return _read_pem(path) if path else None
 
 
+def _connect_to_any(addresses: Sequence[str], timeout_s: float) -> socket.socket:
+    for address in addresses[:-1]:
+        with suppress(OSError):
+            return socket.create_connection(split_target(address), timeout_s / len(addresses))
+    return socket.create_connection(split_target(addresses[-1]), timeout_s)
+
+
 def _fetch_server_certificate(
-    target: str, authority: str, options: Options
+    addresses: Sequence[str], authority: str, options: Options
 ) -> tuple[bytes, list[str]]:
-    """Connects to `target` without verification, and returns its PEM certificate and one or more
+    """Connects to a server without verification, and returns its PEM certificate and one or more
     host names that the certificate covers.
 
     This implements `insecure_skip_tls_verify`: gRPC cannot skip verification, so the channel is set
@@ -134,16 +144,16 @@ def _fetch_server_certificate(
     context.verify_mode = ssl.CERT_NONE
     if options.cert:
         context.load_cert_chain(options.cert, options.key, password=lambda: "")
-    if target.startswith("unix:"):
+    if authority.startswith("unix:"):
         host = "localhost"
         plain = socket.socket(socket.AF_UNIX)
     else:
-        host, _ = _split_target(authority)
-        plain = socket.create_connection(_split_target(target), options.dial_timeout)
+        host, _ = split_target(authority)
+        plain = _connect_to_any(addresses, options.dial_timeout)
     with plain:
-        if target.startswith("unix:"):
+        if authority.startswith("unix:"):
             plain.settimeout(options.dial_timeout)
-            plain.connect(target.removeprefix("unix:"))
+            plain.connect(authority.removeprefix("unix:"))
         with context.wrap_socket(plain, server_hostname=host) as secured:
             der = secured.getpeercert(binary_form=True) or b""
     certificate = x509.load_der_x509_certificate(der)

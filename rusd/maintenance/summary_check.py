@@ -31,8 +31,8 @@ _INTERVAL_S: Final = 1.0
 _PEER_TIMEOUT_S: Final = 3.0
 """A voter that takes longer is left out of one comparison, so that it does not delay the others."""
 _ADVICE: Final = (
-    "A member that a quorum contradicts stops by itself. Otherwise start all voters, or choose the "
-    "data to keep: see docs/operations/corruption.md"
+    "A member that a quorum contradicts stops automatically. Otherwise start all voters, or "
+    "choose the data to keep: see docs/operations/corruption.md"
 )
 
 

@@ -3,10 +3,11 @@
 The simulator (`tests/sim`) runs the production member with a different `Environment`.
 """
 
+import asyncio
 import os
 import threading
 import time as clocks
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from concurrent.futures import Executor, ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,6 +22,8 @@ from rusd.peers.bootstrap_client import call_as_non_member
 from rusd.peers.transport import PeerTransport
 from rusd.runtime import syscalls
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
+from rusd.runtime.resolver import look_up_host
+from rusd.wire.address import join_host_port
 
 if TYPE_CHECKING:
     from rusd.client.runtime import GrpcChannel
@@ -47,21 +50,41 @@ def configure_grpc() -> None:
     os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 
 
+async def _look_up_endpoint(endpoint: str, options: Options) -> list[str]:
+    """Returns the `ip:port` addresses of an endpoint. Raises OSError. gRPC's own lookup would
+    start again with each channel, and so never finish in time while a name server is down.
+    """
+    from rusd.client.dialing import split_target
+
+    target, _ = options.address(endpoint)
+    if target.startswith("unix:"):
+        return [target]
+    host, port = split_target(target)
+    found = await look_up_host(host).wait(options.dial_timeout)
+    if found.error:
+        raise ConnectionError(str(found))
+    return [join_host_port(each, port) for each in found.records]
+
+
 def _connect_client(options: Options) -> Any:
     # Imported here, because only a member that joins needs grpcio.
     configure_grpc()
     from rusd.client.connection import SingleConnection
 
-    return SingleConnection(options)
+    return SingleConnection(options, *asyncio.run(_look_up_endpoint(options.endpoints[0], options)))
 
 
-def _open_channel(endpoint: str, options: Options) -> "GrpcChannel":
+async def _open_channel(endpoint: str, options: Options) -> "GrpcChannel":
     # Imported here, because only a standby or a failback needs grpcio.
     configure_grpc()
     from rusd.client.asyncio_runtime import AsyncioRuntime
     from rusd.client.dialing import channel_arguments
 
-    return AsyncioRuntime().channel(*channel_arguments(endpoint, options, may_block=False))
+    addresses = await _look_up_endpoint(endpoint, options)
+    thread = ThreadPoolExecutor(1, "dial")  # the disk may need those of the loop's executor
+    arguments = thread.submit(channel_arguments, endpoint, options, *addresses)
+    thread.shutdown(wait=False)
+    return AsyncioRuntime().channel(*await asyncio.wrap_future(arguments))
 
 
 class JoinableThread(Protocol):
@@ -106,7 +129,7 @@ class Environment:
     """Makes a one-off call to a peer, for use before this member belongs to the cluster."""
     connect_client: Callable[[Options], Any] = _connect_client
     """Opens a blocking gRPC connection to a member's client port, for `--join`."""
-    open_channel: "Callable[[str, Options], GrpcChannel]" = _open_channel
+    open_channel: "Callable[[str, Options], Awaitable[GrpcChannel]]" = _open_channel
     """Opens an asyncio gRPC channel to a client URL of another cluster, for a standby."""
     create_queue: Callable[[], SimpleQueue[Any]] = SimpleQueue
     put_and_yield: Callable[[SimpleQueue[Any], Any], None] = _put_and_yield

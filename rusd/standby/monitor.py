@@ -226,7 +226,7 @@ class RemoteMonitor:
         context = self._context
         state = context.state()
         copied = context.keyspace.revision
-        member = RemoteMember(
+        member = await RemoteMember.dial(
             endpoint, context.config, context.environment, MAX_STREAM_MESSAGE_BYTES
         )
         with closing(member):

@@ -34,7 +34,7 @@ from rusd.standby.errors import (
 from rusd.statemachine.standby import PRIMARY_PHASES
 
 if TYPE_CHECKING:
-    from rusd.client.runtime import Metadata, StreamingCall
+    from rusd.client.runtime import GrpcChannel, Metadata, StreamingCall
 
 _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
@@ -108,18 +108,11 @@ class RemoteMember:
     """
 
     def __init__(
-        self, endpoint: str, config: Config, environment: Environment, max_response_bytes: int = 0
+        self, endpoint: str, config: Config, environment: Environment, channel: "GrpcChannel"
     ) -> None:
-        """`max_response_bytes` is 0 for no limit. Raises OSError if a TLS file is unreadable."""
         self.endpoint = endpoint
         self._config = config
-        options = Options(
-            cacert=config.standby_cacert,
-            cert=config.standby_cert,
-            key=config.standby_key,
-            max_response_bytes=max_response_bytes,
-        )
-        self._channel = environment.open_channel(endpoint, options)
+        self._channel = channel
         self._token: str | None = None if config.standby_user else ""
         """None if the next call must log in first, and "" if it needs no token."""
         self._login_lock = asyncio.Lock()
@@ -134,6 +127,22 @@ class RemoteMember:
         self._streams: WeakSet[StreamingCall] = WeakSet()
         self._open_calls = 0
         self._is_closed = False
+
+    @classmethod
+    async def dial(
+        cls, endpoint: str, config: Config, environment: Environment, max_response_bytes: int = 0
+    ) -> "RemoteMember":
+        """Opens a channel. `max_response_bytes` is 0 for no limit. Raises OSError if the lookup
+        fails, or if a TLS file is unreadable.
+        """
+        options = Options(
+            cacert=config.standby_cacert,
+            cert=config.standby_cert,
+            key=config.standby_key,
+            max_response_bytes=max_response_bytes,
+            dial_timeout=CALL_TIMEOUT_S,
+        )
+        return cls(endpoint, config, environment, await environment.open_channel(endpoint, options))
 
     def close(self) -> None:
         """Cancels the streams, and closes the connection once the unary calls have finished. A
@@ -409,7 +418,7 @@ class RemoteCluster:
             self._next_endpoint += 1
             member = None
             try:
-                member = RemoteMember(endpoint, self._config, self._environment)
+                member = await RemoteMember.dial(endpoint, self._config, self._environment)
                 observation = await member.observe(with_auth=True)
                 check(observation)
                 self.member = member

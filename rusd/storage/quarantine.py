@@ -61,7 +61,7 @@ def write_divergence(data_dir: Path, divergence: Divergence) -> None:
 
 
 def mark_corrupt(data_dir: Path, reason: str) -> None:
-    """Durably records corruption that a restart would not find by itself. Raises OSError."""
+    """Durably records corruption that a restart would not find. Raises OSError."""
     replace_file(data_dir / _CORRUPT_FILE, reason + "\n")
 
 

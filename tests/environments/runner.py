@@ -11,15 +11,8 @@ from typing import Final
 from tests.environments.combinations import Combination
 from tests.support.members import UNSHARE_COMMAND, rusd_command
 
-_CONTROLS: Final = {
-    "bootstrap": "bootstrap",
-    "restart": "restart",
-    "member_add": "member_add",
-    "client": "client",
-    "standby": "client",
-    "join": "client",
-}
-"""For each of rusd's operations, the one of etcd whose success requires it to succeed."""
+_OWN_OPERATIONS: Final = ("standby", "join")
+"""etcd lacks these. They must succeed wherever rusd's client does."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,20 +24,11 @@ class Comparison:
     rusd: dict[str, int]
 
     def differences(self) -> list[str]:
-        """Returns the differences that docs/migration/etcd-differences.md does not list."""
+        """Returns in what rusd is worse than etcd."""
         if self.rusd and not self.etcd and not self.combination.has_valid_certificates:
             return ["rusd admits certificates that etcd rejects"]
-        return [
-            f"{operation} fails only on rusd"
-            for operation, control in _CONTROLS.items()
-            if control in self.etcd and operation not in self.rusd
-            if not _is_listed(self.combination, operation)
-        ]
-
-
-def _is_listed(combination: Combination, operation: str) -> bool:
-    has_short_wildcard = (combination.names, combination.certificate) == ("two-labels", "wildcard")
-    return operation == "standby" and has_short_wildcard
+        required = (*self.etcd, *(_OWN_OPERATIONS if "client" in self.rusd else ()))
+        return [f"{each} fails on rusd" for each in required if each not in self.rusd]
 
 
 def compare(combination: Combination, etcd: str, directory: Path) -> Comparison:

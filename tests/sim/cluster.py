@@ -242,7 +242,7 @@ def draw_schedule(rng: Random) -> Schedule:
 
 def _create_busy_hub(cost: float, keyspace: Keyspace, now: Callable[[], float]) -> hub.WatchHub:
     """Returns a hub whose every step takes the share `cost` of an event loop iteration. Simulated
-    time stands still while a member computes, so a broadcast would otherwise never yield.
+    time stops while a member computes, so a broadcast would otherwise never yield.
     """
     spent_s = itertools.count(step=cost * ITERATION_BUDGET_S)
     return hub.WatchHub(keyspace, lambda: now() + next(spent_s))

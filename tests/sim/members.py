@@ -61,6 +61,12 @@ class SimulatedEnvironment(Environment):
         return self.machine.spawn(run, name)
 
 
+async def _open_channel(
+    network: SimulatedNetwork, machine: Machine, endpoint: str, _options: object
+) -> SimulatedChannel:
+    return SimulatedChannel(network, machine, endpoint)
+
+
 def environment_of(machine: Machine, network: SimulatedNetwork, level: int) -> SimulatedEnvironment:
     return SimulatedEnvironment(
         now=machine.clock,
@@ -76,7 +82,7 @@ def environment_of(machine: Machine, network: SimulatedNetwork, level: int) -> S
         create_peer_transport=cast(Any, partial(SimulatedPeerTransport, network, machine)),
         call_peer=partial(network.call_as_non_member, machine),
         connect_client=lambda options: _ClientConnection(network, machine, options.endpoints[0]),
-        open_channel=lambda endpoint, _: SimulatedChannel(network, machine, endpoint),
+        open_channel=partial(_open_channel, network, machine),
         create_queue=machine.queue,
         put_and_yield=lambda queue, item: queue.put(item),
         open_object_store=lambda *_: StoreConnection(network.store, machine),

@@ -40,7 +40,7 @@ from rusd.client.options import Options
 from rusd.node.environment import Environment
 
 async def main():
-    channel = Environment().open_channel("http://127.0.0.1:1", Options())
+    channel = await Environment().open_channel("http://127.0.0.1:1", Options())
     if not (child := os.fork()):
         os._exit(len(os.listdir("/proc/self/task")))
     print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))

@@ -17,7 +17,7 @@ async def test_only_leases_that_clients_have_renewed_are_renewed_again(tmp_path:
             context = primary.standby.context
             await primary.request_all(*(rpc.LeaseGrantRequest(ID=n, TTL=600) for n in (1, 2, 3)))
             with closing(
-                RemoteMember(target.client_url, context.config, context.environment)
+                await RemoteMember.dial(target.client_url, context.config, context.environment)
             ) as remote:
                 leases = TargetLeases(context, remote, ())
                 await leases.grant((1, 2, 3))
