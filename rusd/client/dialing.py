@@ -4,6 +4,7 @@ import re
 import socket
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import chain
 from typing import Any, Final, NamedTuple, cast
 from urllib.parse import quote
 
@@ -39,7 +40,13 @@ def resolve(endpoint: str, options: Options) -> list[str]:
     target, _ = options.address(endpoint)
     if target.startswith("unix:"):
         return [target]
-    found = socket.getaddrinfo(*split_target(target), type=socket.SOCK_STREAM)
+    host, number = split_target(target)
+    hosts: Sequence[str] = (host,)
+    if host.endswith("."):
+        from rusd.runtime.resolver import find_in_hosts_file  # it imports asyncio
+
+        hosts = find_in_hosts_file(host) or hosts
+    found = chain(*(socket.getaddrinfo(each, number, type=socket.SOCK_STREAM) for each in hosts))
     numeric = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV
     pairs = (socket.getnameinfo(cast(Any, each[4]), numeric) for each in found)
     return [f"[{ip}]:{port}" if ":" in ip else f"{ip}:{port}" for ip, port in pairs]

@@ -60,7 +60,7 @@ async def _look_up_endpoint(endpoint: str, options: Options) -> list[str]:
     if target.startswith("unix:"):
         return [target]
     host, port = split_target(target)
-    found = await look_up_host(host).wait(options.dial_timeout)
+    found = await look_up_host(host).wait()
     if found.error:
         raise ConnectionError(str(found))
     return [join_host_port(each, port) for each in found.records]

@@ -160,13 +160,19 @@ def parse_ip_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address
     return address
 
 
+def find_in_hosts_file(host: str) -> tuple[str, ...]:
+    """Returns the addresses that the hosts file lists for a name. Like Go and unlike glibc, it
+    ignores a final dot. Raises OSError.
+    """
+    wanted = host.removesuffix(".").lower()
+    return tuple(address for address, name in _read_hosts() if name.lower() == wanted)
+
+
 def _find_addresses(host: str) -> LookupResult:
     if not _HOST_NAME.fullmatch(host):
         return LookupResult(host, error=_NO_SUCH_HOST)
-    if host.endswith("."):  # Go finds such a name in the hosts file, and glibc does not
-        listed = [address for address, name in _read_hosts() if name.lower() == host[:-1].lower()]
-        if listed:
-            return LookupResult(host, tuple(listed))
+    if host.endswith(".") and (listed := find_in_hosts_file(host)):
+        return LookupResult(host, listed)
     try:
         found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except socket.gaierror as error:

@@ -140,7 +140,6 @@ class RemoteMember:
             cert=config.standby_cert,
             key=config.standby_key,
             max_response_bytes=max_response_bytes,
-            dial_timeout=CALL_TIMEOUT_S,
         )
         return cls(endpoint, config, environment, await environment.open_channel(endpoint, options))
 

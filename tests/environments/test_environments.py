@@ -13,6 +13,7 @@ from tests.support.requirements import require_program
 
 SAMPLE = (
     Combination(resolver="reverse-dead"),
+    Combination(resolver="hosts-file", names="final-dot"),
     Combination(resolver="stopped-dead", certificate="all-names"),
     Combination("several-ptr", "ipv6-dropped", "two-labels", "wildcard"),
     Combination(certificate="dials-as-other-host"),

@@ -12,7 +12,7 @@ from tests.support.requirements import require_program, skip_or_fail
 pytestmark = pytest.mark.timeout(400)
 
 REGRESSIONS = {
-    "scan": ("compaction", r"^EIO at read .*sst #1[0-4]$"),
+    "scan": ("compaction", r"^EIO at read .*sst #[2-5]$"),
     "silent-watcher": ("watch", r"^EIO-lasting at read .*sst #[23]$"),
     "optional-calls": ("startup", r"^unsupported-lasting .* #0$"),
     "commit-before-snapshot": ("snapshot-install", r"^kill at create .*member/CURRENT.next"),
