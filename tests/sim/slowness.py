@@ -151,5 +151,5 @@ def slow_read_patches(world: World, read_s: float, on_prefetch: Callable[[], Non
         slowed("require_from_snapshot"),
         slowed("get_many", on_prefetch),
         (keyspace, "plan_memory", lambda: plan),
-        (disk_reader, "_is_in_memory", lambda *_: False),  # RocksDB's caches differ between runs
+        (disk_reader, "is_in_memory", lambda *_: False),  # RocksDB's caches differ between runs
     ]
