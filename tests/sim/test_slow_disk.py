@@ -28,7 +28,7 @@ def test_one_stalled_disk_does_not_affect_clients(seed: int) -> None:
         seed,
         faults=("stall disk",),
         members=3,
-        seconds=16.0,
+        seconds=24.0,
         writers=6,
         client_pause_s=0.05,
         lease_clients=6,
