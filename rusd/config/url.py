@@ -81,7 +81,7 @@ def sort_urls(urls: Iterable[Url]) -> tuple[Url, ...]:
 def same_urls(first: Sequence[str], second: Sequence[str]) -> bool:
     """Returns whether two lists of peer URLs are equal after resolving their hosts.
 
-    It blocks for a slow name server, unless `look_up_hosts` has just returned.
+    It blocks for its lookups, except for slow ones that `look_up_hosts` has just finished.
     """
     if sorted(first) == sorted(second):
         return True

@@ -252,7 +252,8 @@ class HistoryMonitor:
             results = await look_up_hosts((*registered, *advertised))
             if any(each.error for each in results):  # only a name that is gone is a mismatch
                 return advertised if all(each.is_conclusive for each in results) else registered
-            is_alias = same_urls(registered, advertised)
+            # A fast result is not reused, so this may look the names up again.
+            is_alias = await self._loop.run_in_executor(None, same_urls, registered, advertised)
             self._resolved_urls = registered, registered if is_alias else advertised
         return self._resolved_urls[1]
 
