@@ -21,11 +21,16 @@ from tests.support.tls.handshake import connect_contexts, handshake_in_memory
 NEW_KEY_ID = x509.SubjectKeyIdentifier(b"another identifier")
 
 
-def renew(certs: CertificateDirectory, *changed: x509.ExtensionType, days: int = 100) -> None:
+def renew(
+    certs: CertificateDirectory,
+    *changed: x509.ExtensionType,
+    days: int = 100,
+    without: object = None,
+) -> None:
     """Replaces the CA file by a certificate with the same subject and key, valid for `days`."""
     credential = certs.authority.credential
     old = credential.certificate
-    extensions = {each.oid: each for each in old.extensions}
+    extensions = {each.oid: each for each in old.extensions if each.oid != without}
     extensions |= {each.oid: x509.Extension(each.oid, False, each) for each in changed}
     now = datetime.now(UTC).replace(tzinfo=None)
     renewed = x509.CertificateBuilder(
@@ -159,4 +164,12 @@ def test_excluded_name_cannot_be_evaded(
     renew(certs, x509.NameConstraints(None, [x509.DNSName("m1.etcd")]))
     certs.issue("server", "server", ["localhost", name])
     with nullcontext() if is_valid else pytest.raises(OSError, match="verify"):
+        connect(certs, verifier)
+
+
+def test_root_must_be_marked_as_a_ca(
+    certs: CertificateDirectory, verifier: PeerCertVerifier
+) -> None:
+    renew(certs, without=x509.BasicConstraints.oid)
+    with pytest.raises(OSError, match="verify"):
         connect(certs, verifier)

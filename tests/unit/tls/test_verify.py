@@ -191,3 +191,9 @@ def test_verifier_rejects_expired_certificate(
     verify._check_not_expired(authority.issue("x").certificate)
     with pytest.raises(CertificateRejectedError, match="certificate has expired"):
         verify._check_not_expired(authority.issue("x", days=-1).certificate)
+
+
+async def test_name_that_is_not_ascii_matches_no_address() -> None:
+    """Python would normalize it to "localhost" for the lookup."""
+    with pytest.raises(CertificateRejectedError):
+        await verify._check_address_in_dns("127.0.0.1", ["\uff4cocalhost"])
