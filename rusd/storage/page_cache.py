@@ -22,7 +22,7 @@ def _read_files(database_dir: Path, max_bytes: int) -> None:
     # index is being loaded.
     # OSError: a Raft snapshot has replaced the database, or the system is not Linux.
     with suppress(OSError), Path(os.devnull).open("wb") as sink:
-        for path in sorted(list_directory(database_dir, "*.sst"), reverse=True):
+        for path in reversed(list_directory(database_dir, "*.sst")):
             with suppress(FileNotFoundError), path.open("rb", buffering=0) as file:
                 if max_bytes > 0:
                     max_bytes -= os.sendfile(sink.fileno(), file.fileno(), 0, max_bytes)

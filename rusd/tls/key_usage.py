@@ -14,6 +14,8 @@ from typing import Final
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
+from rusd.tls.trust_store import find_extension
+
 _ANY_PURPOSE: Final = 7  # X509_PURPOSE_ANY
 _TESTED_INTERPRETERS: Final = ("cpython-311", "cpython-312", "cpython-313", "cpython-314")
 """The interpreters whose SSLContext is known to start with the pointer to OpenSSL's SSL_CTX.
@@ -58,9 +60,7 @@ def allows_usage(chain: Iterable[x509.Certificate], usage: x509.ObjectIdentifier
     A certificate without the extension, or with anyExtendedKeyUsage, allows every usage.
     """
     for certificate in chain:
-        try:
-            usages = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
-        except x509.ExtensionNotFound:
+        if (usages := find_extension(certificate, x509.ExtendedKeyUsage)) is None:
             continue
         if usage not in usages and ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE not in usages:
             return False
