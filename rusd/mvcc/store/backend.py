@@ -302,7 +302,7 @@ def scan_values(
     rows = scan(table, start, end, fill_cache=True)
     if row_count is None:
         return map(itemgetter(1), rows)
-    # `values` takes a quarter less time than a cursor. It hides errors, but the count reveals them,
+    # `values` takes a sixth less time than a cursor. It hides errors, but the count reveals them,
     # and counting with itertools is free.
     options = _bounded_options(end)
     counter = count(1)
