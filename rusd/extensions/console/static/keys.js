@@ -143,6 +143,7 @@ export function mount(page, signal, currentPath) {
 			readableRanges,
 			signal,
 			(event) => tree.applyEvent(event),
+			() => tree.setRoot(search.value.trim()),
 			() => page.classList.remove('opened'),
 			(content) => {
 				if (!detail) render(detailPane, content);
@@ -259,7 +260,7 @@ async function* watchEvents(ranges, revision, signal) {
 					...decodeEntries([kv])[0],
 					deleted: type === 'DELETE',
 				}));
-				revision = events.length ? events.at(-1).revision + 1 : revision;
+				revision = events.length ? events.at(-1).revision + 1 : revision || Number(response.header.revision) + 1;
 				yield events;
 			}
 			await sleep(1000);
@@ -277,7 +278,7 @@ const sleep = (milliseconds) =>
 
 // Watches a prefix, renders the events with `renderFeed`, and passes each to `onEvent`. `onClose` is the back button on
 // phones.
-function startFeed(prefix, readableRanges, signal, onEvent, onClose, renderFeed) {
+function startFeed(prefix, readableRanges, signal, onEvent, onEventsMissed, onClose, renderFeed) {
 	const controller = new AbortController(),
 		events = [];
 	let total = 0,
@@ -359,6 +360,7 @@ function startFeed(prefix, readableRanges, signal, onEvent, onClose, renderFeed)
 						nextRevision = batch.at(-1).revision + 1;
 						addEvents(batch);
 					} else {
+						if (errorMessage && !nextRevision) onEventsMissed();
 						state = 'Watching for changes…';
 						errorMessage = '';
 						draw();

@@ -62,6 +62,7 @@ const newGroup = (name, level, label) => ({
 	next: '', // the first key of the next page; null after the last page
 	open: false,
 	pendingLoad: null,
+	pendingCount: null,
 	loadFailed: false,
 });
 
@@ -254,6 +255,12 @@ export class Tree {
 	async loadCounts(rows) {
 		const groups = rows.filter((row) => !row.leaf && row.count === null);
 		if (!groups.length) return;
+		const pendingCount = this.fetchCounts(groups);
+		for (const group of groups) group.pendingCount = pendingCount;
+		await pendingCount;
+	}
+
+	async fetchCounts(groups) {
 		try {
 			(await countRanges(groups.map(({ name, end }) => [name || '\0', end]))).forEach(([number, revision], index) => {
 				Object.assign(groups[index], { count: number, countRevision: revision });
@@ -262,6 +269,7 @@ export class Tree {
 		} catch {
 			/* the user may lack permission for a part of the group */
 		}
+		for (const group of groups) group.pendingCount = null;
 	}
 
 	async toggle(row, open = !row.open) {
@@ -405,10 +413,10 @@ export class Tree {
 		this.draw();
 	}
 
-	// Applies a watch event to the expanded levels, and briefly highlights the affected rows.
-	applyEvent({ key, deleted, version, revision }) {
-		let node = this.root,
-			row = null,
+	// Applies a watch event to the loaded levels below `node`, and briefly highlights the affected rows.
+	applyEvent(event, node = this.root) {
+		const { key, deleted } = event;
+		let row = null,
 			index = 0,
 			sortedLength = 0;
 		if (node.isSearching && !(node.name && key.startsWith(node.name))) {
@@ -416,17 +424,15 @@ export class Tree {
 			return;
 		}
 		for (;;) {
+			// The response in flight may be older than the event.
+			if (node.pendingLoad) return void node.pendingLoad.then(() => this.applyEvent(event, node));
 			if (!node.rows || (!node.name.startsWith('\0') && key < node.name)) return;
 			sortedLength = node.rows.length - node.matchCount;
 			index = findRowIndex(key, node.rows, sortedLength);
 			row = node.rows[index];
 			if (index === sortedLength || row.leaf || row.name > key) break;
-			if (row.count !== null && revision > row.countRevision) {
-				row.count += deleted ? -1 : Number(version === 1);
-				if (row.count < 1) this.removeIfEmpty(node, row);
-			}
+			this.countEvent(event, node, row);
 			this.highlight(row.name, 'changed');
-			if (!row.open) return;
 			node = row;
 		}
 		if (index < sortedLength && row.leaf && row.name === key) {
@@ -445,6 +451,14 @@ export class Tree {
 		this.scheduleLayout();
 	}
 
+	async countEvent({ deleted, version, revision }, node, row) {
+		while (row.pendingCount) await row.pendingCount;
+		if (row.count === null || revision <= row.countRevision) return;
+		row.count += deleted ? -1 : Number(version === 1);
+		if (row.count < 1) this.removeIfEmpty(node, row);
+		this.scheduleLayout();
+	}
+
 	// Removes a group that lost its last key, if a recount confirms it. The user's permitted ranges always stay.
 	async removeIfEmpty(node, row) {
 		row.count = null;
@@ -457,7 +471,7 @@ export class Tree {
 	scheduleRemoval(node) {
 		node.removalTimer ??= setTimeout(() => {
 			node.removalTimer = null;
-			node.rows = node.rows.filter((row) => !row.deleted || row.count > 0);
+			node.rows = node.rows.filter((row) => !row.deleted || row.count > 0 || row.pendingCount);
 			this.scheduleLayout();
 		}, 600);
 	}

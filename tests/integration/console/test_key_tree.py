@@ -1,0 +1,76 @@
+"""The key tree reflects the changes that happen while it cannot show them."""
+
+from collections.abc import Iterator
+
+import pytest
+from playwright.sync_api import Page, Route, expect
+
+import rusd.testing
+from rusd.testing import Member
+from tests.integration.console.conftest import OpenPage
+from tests.integration.console.test_console import b64, put
+
+_SET_HIDDEN = """hidden => {
+    Object.defineProperty(document, 'hidden', {value: hidden, configurable: true});
+    document.dispatchEvent(new Event('visibilitychange'));
+}"""
+
+
+@pytest.fixture
+def member() -> Iterator[Member]:
+    with rusd.testing.server() as member:
+        put(member, {"a/old": "", "b/old": ""})
+        yield member
+
+
+@pytest.fixture
+def page(member: Member, open_page: OpenPage) -> Iterator[Page]:
+    page = open_page(f"{member.client_url}/console#/keys")
+    expect(page.get_by_text("Watching for changes")).to_be_visible()
+    expect(page.locator(".tree .count")).to_have_text(["1", "1"])
+    yield page
+    page.close()
+
+
+def put_before_next_response(page: Page, member: Member, path: str, key: str) -> None:
+    """Makes the event of a put overtake the response to the page's next request for `path`."""
+
+    def delay(route: Route) -> None:
+        response = route.fetch()
+        put(member, {key: ""})
+        expect(page.locator(".feed")).to_contain_text(key)
+        route.fulfill(response=response)
+
+    page.route(f"**/{path}", delay, times=1)
+
+
+def test_tree_shows_a_prefix_created_while_the_tab_was_hidden(member: Member, page: Page) -> None:
+    page.evaluate(_SET_HIDDEN, True)
+    put(member, {"c/new": ""})
+    page.evaluate(_SET_HIDDEN, False)
+    expect(page.locator(".tree .label")).to_have_text(["a/", "b/", "c/"])
+
+
+def test_tree_shows_a_key_created_in_a_collapsed_group(member: Member, page: Page) -> None:
+    labels = page.locator(".tree .label")
+    labels.first.click()
+    expect(labels).to_have_text(["a/", "old", "b/"])
+    labels.first.click()
+    put(member, {"a/new": ""})
+    expect(page.locator(".tree .count")).to_have_text(["2", "1"])
+    labels.first.click()
+    expect(labels).to_have_text(["a/", "new", "old", "b/"])
+
+
+def test_tree_shows_a_key_created_while_its_group_loads(member: Member, page: Page) -> None:
+    put_before_next_response(page, member, "kv/range", "a/new")
+    labels = page.locator(".tree .label")
+    labels.first.click()
+    expect(labels).to_have_text(["a/", "new", "old", "b/"])
+
+
+def test_tree_keeps_a_group_that_is_refilled_during_its_recount(member: Member, page: Page) -> None:
+    put_before_next_response(page, member, "kv/txn", "a/new")
+    with page.expect_response("**/kv/txn"), member.gateway() as gateway:
+        gateway.call("kv/deleterange", key=b64("a/old"))
+    expect(page.locator(".tree .count")).to_have_text(["1", "1"])
