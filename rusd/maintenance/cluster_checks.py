@@ -6,7 +6,7 @@ checked.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Final
 
@@ -37,6 +37,12 @@ _FENCE_ADVICE: Final = (
     "Use the cluster that has taken over; on a standby, run `rusd standby status`. Do not disarm "
     "the alarm, which could leave two primaries: see docs/operations/runbooks.md#clusterfenced"
 )
+_QUORUM_ADVICE: Final = (
+    "Start or reconnect the unavailable members. If they are permanently lost, or were added by "
+    "mistake, see docs/operations/disaster-recovery.md#permanent-quorum-loss"
+)
+_QUORUM_FIRST_ADVICE: Final = "Restore the quorum first, then run `rusd doctor` again"
+_CHECKS_REMEDIED_BY_WRITES: Final = (DoctorCheck.VOTERS, DoctorCheck.QUOTA, DoctorCheck.UPGRADE)
 
 
 class CheckOutcome(StrEnum):
@@ -108,8 +114,13 @@ def diagnose(
     findings += [Finding.from_proto(each) for state in states for each in state.report.findings]
     conflicting = {each.member for each in findings if each.check is DoctorCheck.HISTORY}
     is_one_history = not conflicting and DoctorCheck.HISTORY not in incomplete
-    findings += _check_alarms(list(views.values()), is_one_history)
-    findings += _check_members(view, conflicting)
+    quorum_findings = list(_check_quorum(view, conflicting))
+    can_commit = all(each.severity is not Severity.CRITICAL for each in quorum_findings)
+    findings += quorum_findings
+    findings += _check_alarms(
+        list(views.values()), is_one_history=is_one_history, can_commit=can_commit
+    )
+    findings += _check_members(view, conflicting, can_commit=can_commit)
     if reason := _why_hashes_are_incomplete(view, hashes):
         incomplete[DoctorCheck.HASHES] = reason
     findings += _check_hashes(view, hashes)
@@ -122,6 +133,13 @@ def diagnose(
         findings.append(
             Finding(DoctorCheck.UPGRADE, Severity.WARNING, "an upgrade is in progress", step)
         )
+    if not can_commit:
+        findings = [
+            replace(each, remedy=_QUORUM_FIRST_ADVICE)
+            if each.check in _CHECKS_REMEDIED_BY_WRITES
+            else each
+            for each in findings
+        ]
     # The leader and a diverged member report the same finding.
     ordered = sorted(
         dict.fromkeys(findings),
@@ -222,12 +240,14 @@ def _check_cluster_identity(views: Mapping[str, MembersResponse]) -> Iterator[Fi
     )
 
 
-def _check_alarms(views: Sequence[MembersResponse], is_one_history: bool) -> Iterator[Finding]:
+def _check_alarms(
+    views: Sequence[MembersResponse], *, is_one_history: bool, can_commit: bool
+) -> Iterator[Finding]:
     """Yields a finding for each NOSPACE or CORRUPT alarm in any endpoint's response, since a member
     shows some alarms only to its own clients.
 
     `is_one_history` is true if divergent Raft logs are ruled out. Only then is it safe to advise
-    replacing a member's data.
+    replacing a member's data. `can_commit` is false without a quorum or a leader.
     """
     for view in views:
         names = {each.member.ID: display_name(each.member) for each in view.members}
@@ -249,7 +269,9 @@ def _check_alarms(views: Sequence[MembersResponse], is_one_history: bool) -> Ite
                     f"Delete keys and compact{where}, raise --quota-backend-bytes, or free disk "
                     "space"
                 )
-                if not fences:  # that command disarms all alarms
+                if not can_commit:
+                    remedy = f"Free disk space if it is low. {_QUORUM_FIRST_ADVICE}"
+                elif not fences:  # that command disarms all alarms
                     remedy += ". If the alarm remains, run `etcdctl alarm disarm`"
             elif alarm.alarm == CORRUPT:
                 message = "writes are rejected because the members' data differs (alarm CORRUPT)"
@@ -257,7 +279,7 @@ def _check_alarms(views: Sequence[MembersResponse], is_one_history: bool) -> Ite
                 # conflict is ruled out and a quorum agrees on the good copy.
                 remedy = (
                     "Move this member's data elsewhere and start it with an empty data directory"
-                    if is_one_history and alarm.memberID != UNKNOWN_MEMBER_ID
+                    if is_one_history and can_commit and alarm.memberID != UNKNOWN_MEMBER_ID
                     else _DO_NOT_DELETE_DATA_ADVICE
                 )
             else:
@@ -265,19 +287,21 @@ def _check_alarms(views: Sequence[MembersResponse], is_one_history: bool) -> Ite
             yield Finding(DoctorCheck.ALARMS, Severity.CRITICAL, message, remedy, name)
 
 
-def _check_members(view: MembersResponse, conflicting: set[str]) -> Iterator[Finding]:
-    """Reports unavailable members, the quorum and the number of voters.
+def _check_members(
+    view: MembersResponse, conflicting: set[str], *, can_commit: bool
+) -> Iterator[Finding]:
+    """Reports unavailable members.
 
     `conflicting` names the members that respond but do not vote because their Raft log has
     diverged.
     """
     has_leader = _has_leader(view)
-    voters = [each for each in view.members if not each.member.isLearner]
-    available = 0
     for each in view.members:
         name = display_name(each.member)
         if not each.HasField("status"):
-            remedy = "Start it and check its log, or remove it with `etcdctl member remove`"
+            remedy = "Start it and check its log"
+            if can_commit:
+                remedy += ", or remove it with `etcdctl member remove`"
             message = f"does not respond ({each.error})"
             if each.member.isReadReplica:
                 message += "; it is a read replica, so the quorum is not affected"
@@ -290,14 +314,22 @@ def _check_members(view: MembersResponse, conflicting: set[str]) -> Iterator[Fin
         elif has_leader and not each.status.leader:
             remedy = "Check its log and its connection to the leader"
             yield Finding(DoctorCheck.MEMBERS, Severity.WARNING, "has no leader", remedy, name)
-        elif not each.member.isLearner:
-            available += 1
+
+
+def _check_quorum(view: MembersResponse, conflicting: set[str]) -> Iterator[Finding]:
+    """Reports the quorum and the number of voters. A critical finding means that writes fail."""
+    has_leader = _has_leader(view)
+    voters = [each for each in view.members if not each.member.isLearner]
+    available = sum(
+        display_name(each.member) not in conflicting and bool(each.status.leader or not has_leader)
+        for each in voters
+        if each.HasField("status")
+    )
     quorum = len(voters) // 2 + 1
     count = f"{available} of {len(voters)} voters are available"
-    remedy = "Restart the unavailable members"
     if available < quorum:
         message = f"quorum is lost, so writes fail: {count} and {quorum} are required"
-        yield Finding(DoctorCheck.QUORUM, Severity.CRITICAL, message, remedy)
+        yield Finding(DoctorCheck.QUORUM, Severity.CRITICAL, message, _QUORUM_ADVICE)
     elif not has_leader:
         remedy = "If this lasts more than a few seconds, check the members' logs"
         yield Finding(
@@ -305,6 +337,7 @@ def _check_members(view: MembersResponse, conflicting: set[str]) -> Iterator[Fin
         )
     elif available == quorum < len(voters):
         message = f"one more failure loses quorum: {count}"
+        remedy = "Restart the unavailable members"
         yield Finding(DoctorCheck.QUORUM, Severity.WARNING, message, remedy)
     if len(voters) % 2 == 0:
         yield Finding(

@@ -207,7 +207,8 @@ def check_peer_urls(
             Severity.WARNING,
             f"its flags advertise the peer URL {', '.join(flags)}, but it is registered with "
             f"{registered}: it cannot rejoin after a disk loss",
-            "Correct --initial-advertise-peer-urls, or run `etcdctl member update`",
+            "Correct --initial-advertise-peer-urls or, while the cluster has a quorum, run "
+            "`etcdctl member update`",
         )
     if peers.is_undialable:
         yield Finding(
@@ -215,7 +216,8 @@ def check_peer_urls(
             Severity.WARNING,
             f"other members cannot connect to it at {registered}; two members with this problem "
             "cannot communicate",
-            "Open the port, or correct the URL with `etcdctl member update`",
+            "Open the port or, while the cluster has a quorum, correct the URL with "
+            "`etcdctl member update`",
         )
 
 

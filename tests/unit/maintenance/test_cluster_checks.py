@@ -81,6 +81,19 @@ def test_quorum_check_reports_quorum_loss_and_a_missing_leader() -> None:
     assert (finding.check, finding.severity) == (DoctorCheck.QUORUM, Severity.CRITICAL)
 
 
+@pytest.mark.parametrize(("down", "has_quorum"), [((4,), True), ((3, 4), False)])
+def test_remedies_need_a_quorum_only_if_there_is_one(
+    down: tuple[int, ...], has_quorum: bool
+) -> None:
+    response = cluster_view(4, down=down)
+    response.alarms.add(memberID=1, alarm=NOSPACE)
+    response.members[0].report.findings.add(check="quota", remedy="Delete keys")
+    remedies = " ".join(each.remedy for each in diagnose_views(response).findings)
+    for write in ("member remove", "Add or remove", "Delete keys", "alarm disarm"):
+        assert (write in remedies) == has_quorum
+    assert ("disaster-recovery.md" in remedies) != has_quorum
+
+
 def test_voter_check_reports_even_numbers_and_ignores_learners() -> None:
     assert diagnose_views(cluster_view(2)).outcome(DoctorCheck.VOTERS) is CheckOutcome.PROBLEM
     response = cluster_view(4)
