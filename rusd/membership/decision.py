@@ -473,7 +473,9 @@ def _wait_for_initial_members(
     if silent:
         return Wait(
             f"not starting a new cluster: {_format_peer_names(silent)} belongs to an existing "
-            "cluster that has contacted this member, and is now unreachable",
+            "cluster that has contacted this member, and is now unreachable. To keep its data, "
+            "start it again. To start a new cluster instead, leave it stopped, and restart this "
+            "member and the other initial members",
             needs_attention=True,
         )
     missing = [urls for urls in initial if urls not in {reply.urls for reply in ready}]
@@ -682,7 +684,8 @@ def _wait_for_replacement() -> Wait:
     return Wait(
         "this member has no data, and the cluster cannot replace it yet. Start the other members. "
         "If a quorum has lost its data, run `rusd conflict resolve` on a member that still has "
-        f"it; {_RECOVERY_DOC_HINT}",
+        "it. To start a new, empty cluster instead, stop every member that has data, and then "
+        f"restart the others; {_RECOVERY_DOC_HINT}",
         needs_attention=True,
     )
 

@@ -198,7 +198,7 @@ DECISION_CASES = {
     ),
     "alone, contacted": DecisionCase(EMPTY, [running_peer(1)], Rejoin, [ALONE_FLAG]),
     "alone, contacted by a member that then fails": DecisionCase(
-        EMPTY, [unreachable_peer(1)], Wait, [ALONE_FLAG]
+        EMPTY, [unreachable_peer(1)], Wait, [ALONE_FLAG], text="restart this member"
     ),
     "alone, contacted by an unrelated cluster": DecisionCase(
         EMPTY, [running_peer(1, WITHOUT_M3)], Bootstrap, [ALONE_FLAG]
