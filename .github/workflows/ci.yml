@@ -1,17 +1,12 @@
-# Runs `make test` on every supported Python and on bare systems, and .ci/run, for each push and pull request.
-# The nightly soak and the release call this workflow too.
+# Runs `make test` on every supported Python and on bare systems, runs .ci/run, and builds and starts the image.
+# The release calls this workflow too, and publishes the images that it has built.
 name: ci
 on:
   push:
-    branches: ["**"]
+    branches: [main]
   pull_request:
   workflow_dispatch:
   workflow_call:
-    inputs:
-      soak:
-        description: Also run `make soak`
-        type: boolean
-        default: false
 permissions:
   contents: read
 
@@ -48,22 +43,36 @@ jobs:
 
   all:
     runs-on: ubuntu-24.04
-    timeout-minutes: ${{ inputs.soak && 360 || 60 }}
+    timeout-minutes: 90
     container:
       image: golang:bookworm  # .ci/run needs root, Go and Debian's packages
       options: --privileged --init  # some tests create namespaces and mount file systems
     steps:
-      - run: apt-get update -qq && apt-get install -y -qq python3-dev python3-venv
-      - name: Install micromamba
-        run: |
-          curl --fail --location --output /usr/local/bin/micromamba \
-            https://github.com/mamba-org/micromamba-releases/releases/download/2.3.2-0/micromamba-linux-64
-          chmod +x /usr/local/bin/micromamba
       - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8  # v5.0.0
-      - run: git config --global --add safe.directory '*'
+      - run: .github/prepare-container
       - run: .ci/run
       - run: make docs
-      - run: apt-get install -y -qq default-jre-headless  # for TLC
-        if: inputs.soak
-      - run: npm install --global azurite && make soak MINUTES=5 CHAOS_MINUTES=20 CHAOS_MB=50 SOAK_RUNS=10 CALLS=200000 FAULTS_ARGS=--minutes=2  # a job gets six hours
-        if: inputs.soak
+      - run: PATH="$(tests/support/fetch-helm):$PATH" make chart
+
+  image:
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8  # v5.0.0
+      - run: make save-image IMAGE_ARGS="--label org.opencontainers.image.source=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY"
+      - name: Write and read a key in the Compose cluster
+        run: |
+          docker compose up --no-build --wait
+          docker compose exec -T rusd1 etcdctl put greeting hello
+          docker compose exec -T rusd2 etcdctl get greeting | grep -x hello
+      - run: docker compose logs
+        if: failure()
+      - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02  # v4.6.2
+        if: startsWith(github.ref, 'refs/tags/v')
+        with:
+          name: image-${{ matrix.os }}
+          path: dist/image-*.tar

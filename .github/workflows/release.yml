@@ -1,5 +1,5 @@
-# Tests, builds and publishes the source distribution, the compiled wheels, the image, the Helm chart and the
-# documentation when a version is tagged (docs/release.md).
+# Tests and builds everything. If all of that succeeds for a version's tag, it publishes the image and the Helm chart,
+# and last the wheels, because PyPI accepts a version only once. Started on a branch, it publishes nothing.
 name: release
 on:
   push:
@@ -16,8 +16,9 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        os: [ubuntu-24.04, ubuntu-24.04-arm, macos-15-intel, macos-15]
+        os: [ubuntu-24.04, ubuntu-24.04-arm, macos-15]  # cryptography has no wheels for Intel Macs
     runs-on: ${{ matrix.os }}
+    timeout-minutes: 120
     steps:
       - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8  # v5.0.0
       - run: pipx run cibuildwheel==4.4.0  # configured by [tool.cibuildwheel] in pyproject.toml
@@ -39,32 +40,15 @@ jobs:
           name: source
           path: dist/*.tar.gz
 
-  publish:
+  containers:
     needs: [test, wheels, source]
     if: startsWith(github.ref, 'refs/tags/v')
     runs-on: ubuntu-24.04
-    environment: pypi
-    permissions:
-      id-token: write  # trusted publishing, so no PyPI token is stored
-    steps:
-      - uses: actions/download-artifact@634f93cb2916e3fdff6788551b99b062d0335ce0  # v5.0.0
-        with:
-          pattern: "{source,wheels-*}"
-          path: dist
-          merge-multiple: true
-      - uses: pypa/gh-action-pypi-publish@ed0c53931b1dc9bd32cbe73a98c7f6766f8a527e  # v1.13.0
-
-  images:
-    needs: [test, source]
-    if: startsWith(github.ref, 'refs/tags/v')
-    strategy:
-      matrix:
-        os: [ubuntu-24.04, ubuntu-24.04-arm]
-    runs-on: ${{ matrix.os }}
     permissions:
       contents: read
       packages: write
       id-token: write  # keyless signing, so no key is stored
+      attestations: write
     steps:
       - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8  # v5.0.0
       - uses: sigstore/cosign-installer@faadad0cce49287aee09b3a48701e75088a2c6ad  # v4.0.0
@@ -73,31 +57,6 @@ jobs:
       - uses: anchore/sbom-action/download-syft@f8bdd1d8ac5e901a77a92f111440fdb1b593736b  # v0.20.6
         with:
           syft-version: v1.44.0
-      - name: Log in to the registry
-        env:
-          TOKEN: ${{ github.token }}
-        run: |
-          echo "REGISTRY=ghcr.io/${GITHUB_REPOSITORY_OWNER,,}" >> "$GITHUB_ENV"
-          docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<< "$TOKEN"
-      - run: make push-image IMAGE_ARGS="--label org.opencontainers.image.source=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY"
-      - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02  # v4.6.2
-        with:
-          name: image-${{ matrix.os }}
-          path: dist/image-*
-
-  containers:
-    needs: [images, wheels]
-    runs-on: ubuntu-24.04
-    permissions:
-      contents: read
-      packages: write
-      id-token: write
-      attestations: write
-    steps:
-      - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8  # v5.0.0
-      - uses: sigstore/cosign-installer@faadad0cce49287aee09b3a48701e75088a2c6ad  # v4.0.0
-        with:
-          cosign-release: v3.0.4
       - uses: azure/setup-helm@1a275c3b69536ee54be43f2070a358922e12c8d4  # v4.3.1
         with:
           version: v4.2.0
@@ -113,6 +72,8 @@ jobs:
           echo "REGISTRY=ghcr.io/${GITHUB_REPOSITORY_OWNER,,}" >> "$GITHUB_ENV"
           docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<< "$TOKEN"
           helm registry login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<< "$TOKEN"
+      - run: make push-image ARCH=amd64
+      - run: make push-image ARCH=arm64
       - run: make push-index push-chart sign
       - id: digests
         run: printf 'image=%s\nchart=%s\n' "$(cat dist/image.digest)" "$(cat dist/chart.digest)" >> "$GITHUB_OUTPUT"
@@ -127,19 +88,16 @@ jobs:
           subject-digest: ${{ steps.digests.outputs.chart }}
           push-to-registry: true
 
-  documentation:
-    needs: publish
-    if: startsWith(github.ref, 'refs/tags/v')
+  pypi:
+    needs: containers
     runs-on: ubuntu-24.04
-    environment: github-pages
+    environment: pypi
     permissions:
-      contents: read
-      pages: write
-      id-token: write  # Pages verifies which workflow deploys
+      id-token: write  # trusted publishing, so no PyPI token is stored
     steps:
-      - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8  # v5.0.0
-      - run: make docs
-      - uses: actions/upload-pages-artifact@7b1f4a764d45c48632c6b24a0339c27f5614fb0b  # v4.0.0
+      - uses: actions/download-artifact@634f93cb2916e3fdff6788551b99b062d0335ce0  # v5.0.0
         with:
-          path: site
-      - uses: actions/deploy-pages@d6db90164ac5ed86f2b6aed7e0febac5b3c0c03e  # v4.0.5
+          pattern: "{source,wheels-*}"
+          path: dist
+          merge-multiple: true
+      - uses: pypa/gh-action-pypi-publish@ed0c53931b1dc9bd32cbe73a98c7f6766f8a527e  # v1.13.0

@@ -1,0 +1,52 @@
+"""The GitHub workflows agree with the Makefile, fit their time limits, and publish last."""
+
+import json
+import re
+from pathlib import Path
+from typing import Any, Final
+
+import yaml
+
+from tests.support.jobs import SOAK
+
+_ROOT: Final = Path(__file__).parents[2]
+_WORKFLOWS: Final = _ROOT / ".github/workflows"
+
+
+def jobs_of(workflow: str) -> dict[str, Any]:
+    return dict(yaml.safe_load((_WORKFLOWS / f"{workflow}.yml").read_text())["jobs"])
+
+
+def test_workflows_pin_actions_by_hash_and_call_existing_targets() -> None:
+    rules = (_ROOT / "Makefile").read_text() + (_ROOT / "cluster/release.mk").read_text()
+    targets = set(re.findall(r"^([a-z-]+):", rules, re.M))
+    for workflow in _WORKFLOWS.iterdir():
+        text = workflow.read_text()
+        for action in re.findall(r"uses: (\S+)", text):
+            assert re.fullmatch(r"\./.*|.*@[0-9a-f]{40}", action), action
+        for called in re.findall(r"run: .*\bmake ([a-z -]+)", text):
+            assert set(called.split()) <= targets
+
+
+def test_nightly_groups_took_at_most_half_of_their_time_limit() -> None:
+    soak = jobs_of("soak")["soak"]
+    recorded = json.loads((_ROOT / "docs/long-checks.json").read_text())
+
+    def expected_s(job: str) -> float:
+        if "$FAULTS_ARGS" in SOAK[job].command:
+            return 0  # the workflow limits its time
+        run = [each for each in recorded[job] if each["passed"]][-1]
+        runs = int(soak["env"]["SOAK_RUNS"])
+        parameters = dict(each.split("=", 1) for each in run["parameters"])
+        return float(run["elapsed_s"]) * runs / int(parameters.get("SOAK_RUNS", runs))
+
+    for group in soak["strategy"]["matrix"]["jobs"]:
+        assert sum(map(expected_s, group.split())) <= 60 * soak["timeout-minutes"] / 2, group
+
+
+def test_release_publishes_only_after_every_build() -> None:
+    jobs = jobs_of("release")
+    builds = {name for name, job in jobs.items() if "permissions" not in job}
+    assert jobs.keys() - builds == {"containers", "pypi"}
+    assert set(jobs["containers"]["needs"]) == builds
+    assert jobs["pypi"]["needs"] == "containers"
