@@ -4,19 +4,18 @@
 #
 # The members advertise their container host names, so a command that uses the advertised URLs
 # (endpoint status --cluster) works only inside the Compose network.
+#
+# `docker compose down` keeps the data, and `docker compose down --volumes` deletes it.
 name: rusd
 
 x-member: &member
   image: rusd
   pull_policy: never
-  restart: unless-stopped
+  # A member that was removed from the cluster exits with 0, and stays stopped. Under an init process, one that is
+  # stopped by a reboot exits with 143, and is started again.
+  restart: on-failure
+  init: true
   stop_grace_period: 30s
-  healthcheck:
-    test: [CMD, rusd, healthcheck, --endpoint, "http://127.0.0.1:2379"]
-    interval: 5s
-    timeout: 6s
-    retries: 3
-    start_period: 60s
 
 x-environment: &environment
   ETCD_DATA_DIR: /var/lib/rusd
@@ -64,7 +63,24 @@ services:
     ports: ["127.0.0.1:32379:2379"]
     volumes: ["rusd3:/var/lib/rusd"]
 
+  # After `etcdctl member add rusd4 --peer-urls=http://rusd4:2380`, start it with `docker compose scale rusd4=1`.
+  # It is not in a profile, because `docker compose down` would then leave it running.
+  rusd4:
+    <<: *member
+    scale: 0  # set this to 1 to keep the member, or the next `docker compose up` stops it
+    hostname: rusd4
+    environment:
+      <<: *environment
+      ETCD_NAME: rusd4
+      ETCD_ADVERTISE_CLIENT_URLS: http://rusd4:2379
+      ETCD_INITIAL_ADVERTISE_PEER_URLS: http://rusd4:2380
+      ETCD_INITIAL_CLUSTER: rusd1=http://rusd1:2380,rusd2=http://rusd2:2380,rusd3=http://rusd3:2380,rusd4=http://rusd4:2380
+      ETCD_INITIAL_CLUSTER_STATE: existing
+    ports: ["127.0.0.1:12379:2379"]
+    volumes: ["rusd4:/var/lib/rusd"]
+
 volumes:
   rusd1:
   rusd2:
   rusd3:
+  rusd4:

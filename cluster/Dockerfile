@@ -34,7 +34,8 @@ RUN groupadd --system --gid 900 rusd \
     && useradd --system --uid 900 --gid rusd --home-dir /var/lib/rusd --shell /sbin/nologin rusd \
     && install -d -o rusd -g rusd -m 1777 /var/lib/rusd /bitnami/etcd /bitnami/etcd/data \
     && ln -s /opt/rusd/bin/rusd /usr/local/bin/etcd \
-    && ln -s /opt/rusd/bin/rusd /usr/local/bin/etcdctl
+    && ln -s /opt/rusd/bin/rusd /usr/local/bin/etcdctl \
+    && ln -s /opt/rusd/bin/rusd /usr/local/bin/etcdutl
 COPY --from=build /opt/rusd /opt/rusd
 COPY cluster/image/rusd /opt/rusd/bin/rusd
 ENV PATH=/opt/rusd/bin:$PATH
@@ -45,7 +46,8 @@ ENV GRPC_DNS_RESOLVER=native
 WORKDIR /var/lib/rusd
 VOLUME /var/lib/rusd
 EXPOSE 2379 2380
-HEALTHCHECK --interval=5s --timeout=6s --start-period=60s CMD ["rusd", "healthcheck"]
+# Each check starts Python, and costs as much CPU time as an idle member uses in ten seconds.
+HEALTHCHECK --interval=30s --timeout=6s --start-period=60s CMD ["rusd", "healthcheck"]
 # Exec form, so that rusd itself receives SIGTERM and shuts down gracefully.
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["rusd"]

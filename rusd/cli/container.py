@@ -1,4 +1,4 @@
-"""The `rusd`, `etcd` and `etcdctl` commands of the container image.
+"""The `rusd`, `etcd`, `etcdctl` and `etcdutl` commands of the container image.
 
 They accept what users give to etcd's official image and to Bitnami's
 (docs/getting-started/container-image.md):
@@ -23,7 +23,12 @@ from rusd.config.errors import exit_with_config_error
 from rusd.config.loader import HELP_FLAGS, parse_command_line
 from rusd.runtime.files import exists, list_directory
 
-_ALIASES: Final[Mapping[str, tuple[str, ...]]] = {"rusd": (), "etcd": (), "etcdctl": ("ctl",)}
+_ALIASES: Final[Mapping[str, tuple[str, ...]]] = {
+    "rusd": (),
+    "etcd": (),
+    "etcdctl": ("ctl",),
+    "etcdutl": ("ctl",),
+}
 """The arguments of `rusd` that each name of this program stands for."""
 _SHARED_MODE: Final = 0o1777
 """The mode of the image's mount points, which lets any user ID use a new volume."""
@@ -84,7 +89,10 @@ def main() -> NoReturn:
     except ConfigError as error:
         exit_with_config_error(error)
     except OSError as error:
-        advice = "; run the container as root, or as the owner of the volume"
+        advice = (
+            "; run the container as the owner of the volume (--user or runAsUser), which is "
+            "900:900 if this image has created it"
+        )
         is_denied = isinstance(error, PermissionError)
         exit_with_config_error(ConfigError(f"{error}{advice if is_denied else ''}"))
     sys.argv = [shutil.which("rusd") or "rusd", *args]
@@ -139,16 +147,26 @@ def owner_of(data_dir: Path) -> tuple[int, int]:
 
 
 def become_owner(data_dir: Path) -> None:
-    """Switches from root to the owner of the data, and makes a new volume private. Raises OSError.
+    """Switches from root to the owner of the data, and makes a new volume private.
 
     The process keeps its supplementary groups, through which Kubernetes grants access to secrets.
+    Without the capabilities to switch, it stays root, unless another user's data already exists.
+    Raises ConfigError in that case, and OSError.
     """
     user, group = owner_of(data_dir)
     if os.getuid() == 0 and user != 0:
-        os.setgroups([each for each in os.getgroups() if each != 0])
-        os.setgid(group)
-        os.setuid(user)
-        os.environ["HOME"] = str(Volumes(frozenset()).rusd)
+        try:
+            os.setgroups([each for each in os.getgroups() if each != 0])
+            os.setgid(group)
+            os.setuid(user)
+        except PermissionError as error:
+            if exists(data_dir / "member"):  # its owner could not read the files that root adds
+                raise ConfigError(
+                    f"cannot switch to the owner of {data_dir} without the capabilities SETUID "
+                    f"and SETGID; run the container with --user {user}:{group}, or runAsUser"
+                ) from error
+        else:
+            os.environ["HOME"] = str(Volumes(frozenset()).rusd)
     if exists(data_dir):
         status = data_dir.stat()
         if (status.st_uid, stat.S_IMODE(status.st_mode)) == (os.getuid(), _SHARED_MODE):

@@ -15,7 +15,6 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -73,25 +72,25 @@ def save_offline_base(engine: DockerEngine, file: Path) -> None:
 def check_readme_commands(engine: DockerEngine) -> None:
     """Runs the README's Compose and membership commands as written, without a prebuilt image."""
     blocks = re.findall(r"```sh\n((?:docker|etcdctl) [^`]+)", (ROOT / "README.md").read_text())
-    up, use, add, remove = (partial(engine.run, "sh", "-ec", block) for block in blocks)
+    up, use, add, remove, clean_up = (partial(engine.run, "sh", "-ec", each) for each in blocks)
     members = partial(engine.run, "etcdctl", "member", "list")
+    read_from_fourth = partial(engine.run, "etcdctl", "--endpoints=:12379", "get", "greeting")
     assert not engine.docker("images", "--quiet", "rusd")
-    with ThreadPoolExecutor() as terminal:
-        running = terminal.submit(up)
-        try:
-            while not engine.docker("ps", "--quiet"):
-                assert not running.done(), running.result()
-                time.sleep(1)
-            _retry_until("greeting\nhello", use)
-            _retry_until("added to cluster", add)
-            _retry_until(", started, rusd4", members)
-            _retry_until(
-                "hello", lambda: engine.docker("exec", "rusd4", "etcdctl", "get", "greeting")
-            )
-            _retry_until("removed from cluster", remove)
-            assert "rusd4" not in members()
-        finally:
-            engine.docker("compose", "down", "--volumes")
+    up()
+    assert "greeting\nhello" in use()
+    _retry_until("added to cluster", add)
+    _retry_until("hello", read_from_fourth)
+    _retry_until("removed from cluster", remove)
+    assert "rusd4" not in members()
+    _retry_until("added to cluster", add)
+    _retry_until("hello", read_from_fourth)
+    clean_up()
+    assert not engine.docker("ps", "--all", "--quiet")
+    assert not engine.docker("volume", "ls", "--quiet")
+    up()
+    assert not engine.run("etcdctl", "get", "greeting")
+    assert members().count(", started, ") == 3
+    clean_up()
     print("the README's commands", flush=True)
 
 
@@ -101,12 +100,26 @@ def check_single_member(engine: DockerEngine) -> None:
     state = "{{.State.Health.Status}} {{.State.ExitCode}}"
     _retry_until("healthy 0", lambda: engine.docker("inspect", "--format", state, "rusd"))
     engine.docker("exec", "rusd", "etcdctl", "put", "greeting", "hello")
+    engine.docker("exec", "rusd", "etcdctl", "snapshot", "save", "/tmp/db")
+    engine.docker("exec", "rusd", "etcdutl", "snapshot", "restore", "/tmp/db", "--data-dir=/tmp/a")
     assert _user_of(engine, "rusd") == "900"
     engine.docker("stop", "rusd")
     assert engine.docker("inspect", "--format", state, "rusd").split()[1] == "0"
     engine.docker("start", "rusd")
     _retry_until("hello", lambda: engine.run("etcdctl", "get", "greeting", "--print-value-only"))
     engine.docker("rm", "--force", "--volumes", "rusd")
+
+
+def check_without_capabilities(engine: DockerEngine) -> None:
+    """Runs with `--cap-drop ALL` on a new volume, and on the one of `check_single_member`."""
+    new = ("--cap-drop=ALL", "-v=new:/var/lib/rusd", "rusd")
+    used = ("--cap-drop=ALL", "-v=rusd:/var/lib/rusd", "rusd")
+    for options in (used, ("--cap-add=DAC_OVERRIDE", *used)):
+        assert "900:900" in _output(partial(engine.docker, "run", "--rm", *options))
+    for options in (new, new, ("--user=900:900", *used)):
+        _start_healthy(engine, "--name=rusd", *options)
+        engine.docker("rm", "--force", "rusd")
+    print("without capabilities", flush=True)
 
 
 def check_bitnami_variables(engine: DockerEngine) -> None:
@@ -205,31 +218,32 @@ def check_compose_cluster(engine: DockerEngine) -> None:
     add = (*_ETCDCTL, "member", "add", "rusd4", "--learner", "--peer-urls=http://rusd4:2380")
     # As in etcd, a member counts as healthy when it has been connected for five seconds.
     added = _retry_until("added", lambda: engine.run(*add))
-    settings = [
-        *re.findall("^ETCD_.*", added.replace('"', ""), re.M),
-        "ETCD_DATA_DIR=/var/lib/rusd",
-        "ETCD_LISTEN_CLIENT_URLS=http://0.0.0.0:2379",
-        "ETCD_ADVERTISE_CLIENT_URLS=http://rusd4:2379",
-        "ETCD_LISTEN_PEER_URLS=http://0.0.0.0:2380",
-    ]
-    options = ["--name=rusd4", "--network=rusd_default"]
-    options += [f"--env={each}" for each in settings]
-    engine.docker("run", "--detach", *options, "rusd")
+    engine.docker("compose", "scale", "rusd4=1")
     (new,) = re.findall(r"Member +(\w+) added", added)
     _retry_until("promoted", lambda: engine.run(*_ETCDCTL, "member", "promote", new))
     listed = engine.run(*_ETCDCTL, "member", "list")
     (old,) = re.findall(r"^(\w+), started, rusd1,", listed, re.M)
     # This request may reach another member than the addition, with more recent connections.
     _retry_until("removed from cluster", lambda: engine.run(*_ETCDCTL, "member", "remove", old))
-    engine.docker("compose", "stop", "rusd1")
+    _retry_until("rusd1 exited", partial(_service_states, engine))
     _write(engine, "replaced")
-    engine.docker("rm", "--force", "rusd4")
+
+
+def check_compose_cluster_after_reboot(engine: DockerEngine) -> None:
+    """Checks that a restarted engine starts the members, except the one that was removed."""
+    _write(engine, "rebooted")
+    expected = "rusd1 exited\nrusd2 running\nrusd3 running\nrusd4 running"
+    _retry_until(expected, partial(_service_states, engine))
     engine.docker("compose", "down", "--volumes")
+
+
+def _service_states(engine: DockerEngine) -> str:
+    return engine.docker("compose", "ps", "--all", "--format={{.Service}} {{.State}}")
 
 
 def _start_healthy(engine: DockerEngine, *arguments: str) -> None:
     """Starts a container with these arguments of `docker run`, and waits for its health check."""
-    name = engine.docker("run", "--detach", *arguments).split()[0]
+    name = engine.docker("run", "--detach", "--health-interval=2s", *arguments).split()[0]
     try:
         state = partial(engine.docker, "inspect", "--format=is {{.State.Health.Status}}", name)
         _retry_until("is healthy", state)
@@ -309,11 +323,14 @@ def main() -> None:
             check_readme_commands(engine)
             engine.docker("load", "--input", file)
             check_single_member(engine)
+            check_without_capabilities(engine)
             engine.docker("network", "create", "apps")
             check_bitnami_variables(engine)
             check_official_command(engine, Path(name, "official"))
             check_etcd_volume_is_rejected(engine, Path(name, "bitnami"))
             check_compose_cluster(engine)
+        with DockerEngine(Path(name, "docker"), networks=True) as engine:
+            check_compose_cluster_after_reboot(engine)
     print("the image and docker-compose.yml serve")
 
 

@@ -30,6 +30,7 @@ def _touch(path: Path) -> None:
         ("rusd rusd doctor", "doctor"),
         ("rusd etcdctl get etcd", "ctl get etcd"),
         ("/usr/local/bin/etcdctl endpoint health", "ctl endpoint health"),
+        ("/usr/local/bin/etcdutl snapshot status a", "ctl snapshot status a"),
         ("rusd sh -c etcd", "sh -c etcd"),
     ],
 )
