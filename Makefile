@@ -2,7 +2,9 @@
 include requirements/environments.mk
 
 LOCK = $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-emit-index-url $(LOCK_ARGS)
-RUFF = $(BIN)/ruff check . && $(BIN)/ruff format --check .
+# Not the whole checkout, in which a user may have saved the README's examples.
+SOURCES := benchmarks cluster docs protos rusd tests hatch_build.py
+RUFF = $(BIN)/ruff check $(SOURCES) && $(BIN)/ruff format --check $(SOURCES)
 DATA ?= default.etcd
 CLUSTER_DATA ?= cluster.etcd
 CERTS ?= certs
@@ -16,40 +18,52 @@ CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/rusd-tests
 .PHONY: help run cluster certs test slow lint debian protos chart-files helm-lab docs bench kubernetes suites matrix soak
 .PHONY: coverage dist image lock clean
 
-help:  ## list the targets
-	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 13
+EVERYDAY := run cluster test certs dist image docs clean
+TARGETS = sed -nE 's/^([a-z-]+):.*\#\# /  \1\t/p' $(MAKEFILE_LIST) | expand -t 15
 
-run: $(INSTALLED)  ## serve one member on 127.0.0.1:2379, data in ./default.etcd (DATA=...)
+help:
+	@echo 'Everyday:'
+	@for target in $(EVERYDAY); do $(TARGETS) | grep "^  $$target "; done
+	@echo 'Development (the Makefile describes the options of each target):'
+	@$(TARGETS) | grep -v $(patsubst %,-e '^  % ',$(EVERYDAY))
+
+# DATA: the data directory.
+run: $(INSTALLED)  ## start one member on 127.0.0.1:2379
 	@$(BIN)/rusd --data-dir $(DATA) --log-format console
 
-cluster: $(INSTALLED)  ## serve three members on 127.0.0.1:2379, 22379 and 32379, data in ./cluster.etcd (CLUSTER_DATA=...)
-	$(BIN)/python -m cluster.local --data $(CLUSTER_DATA) $(CLUSTER_ARGS)
+# The client ports are 2379, 22379 and 32379. CLUSTER_DATA: the directory for data and logs.
+cluster: $(INSTALLED)  ## start three members on this machine
+	@$(BIN)/python -m cluster.local --data $(CLUSTER_DATA) $(CLUSTER_ARGS)
 
-certs: $(INSTALLED)  ## generate certificates for a test cluster, in ./certs (CERTS=..., CERTS_ARGS="--host ... --user ...")
-	$(BIN)/python -m cluster.tls --out $(CERTS) $(CERTS_ARGS)
+# CERTS: another directory. CERTS_ARGS="--host ADDRESS --user NAME": what to issue certificates for.
+certs: $(INSTALLED)  ## create or renew TLS certificates in ./certs
+	@$(BIN)/python -m cluster.tls --out $(CERTS) $(CERTS_ARGS)
 
 # A path in PYTEST_ARGS also selects its slow tests, which need all development packages.
-test: $(if $(PYTEST_ARGS),$(READY),$(TESTABLE))  ## run ruff and the quick tests, which need only PyPI (PYTEST_ARGS=: only these tests)
+test: $(if $(PYTEST_ARGS),$(READY),$(TESTABLE))  ## run ruff and the quick tests
 	$(RUFF)
 	$(BIN)/pytest $(PYTEST_ARGS)
 
 # If etcd cannot be built, the tests that need it say so.
-slow: $(READY)  ## run `make lint` and the remaining tests: against etcd, with faults, compiled, with macOS emulated (ONLY=: these jobs)
+# ONLY: these jobs of tests/support/jobs.py.
+slow: $(READY)  ## run `make lint` and the slow tests
 	@for version in 3.5 3.7; do tests/fetch-etcd $$version >/dev/null || true; done
 	VENV=$(VENV) $(BIN)/python -m tests.support.jobs slow $(ONLY)
 
 # Tracing slows the members, so a test may time out. The report is printed even then.
 coverage: export COVERAGE_FILE := $(abspath $(VENV))/coverage/data
-coverage: $(READY)  ## run the quick tests, and report branch coverage by package (PYTEST_ARGS=: of these tests)
+# PYTEST_ARGS: these tests.
+coverage: $(READY)  ## report the quick tests' branch coverage
 	rm -rf $(VENV)/coverage && mkdir $(VENV)/coverage
 	$(BIN)/coverage run -m pytest $(PYTEST_ARGS); status=$$?; \
 		$(BIN)/python -m tests.support.branch_coverage && exit $$status
 
-debian:  ## run `make run` and `make test` as an ordinary user in a minimal Debian 12 and 13; needs root and debootstrap (ONLY=trixie)
+# It needs root and debootstrap. ONLY=trixie: one release.
+debian:  ## follow the README in a minimal Debian 12 and 13
 	$(or $(PYTHON),python3) -m tests.e2e.containers.quick_start $(ONLY)
 
 # mypy is incremental. A fresh clone starts from the cache of the last run in any clone.
-lint: $(READY)  ## ruff, mypy --strict, and that generated code is current
+lint: $(READY)  ## run ruff and mypy, and check the generated code
 	$(RUFF)
 	@test -e .mypy_cache || tar -xf $(CACHE)/mypy.tar 2>/dev/null || true
 	$(BIN)/mypy
@@ -59,10 +73,11 @@ lint: $(READY)  ## ruff, mypy --strict, and that generated code is current
 protos: $(READY)  ## regenerate rusd/pb from protos/
 	$(BIN)/python protos/generate.py
 
-chart-files: $(READY)  ## regenerate the Helm chart's schema and monitoring files, and cluster/kubernetes/rusd.yaml
+chart-files: $(READY)  ## regenerate the files derived from the Helm chart
 	PATH="$$(tests/support/fetch-helm):$$PATH" $(BIN)/python -m cluster.helm.generate
 
-helm-lab: $(READY)  ## run the Helm chart's day-two operations on a real Kubernetes node, as root (tests/e2e/containers/lab.sh lists what it needs)
+# It needs root, and the programs that tests/e2e/containers/lab.sh lists.
+helm-lab: $(READY)  ## test the Helm chart on a real Kubernetes node
 	$(BIN)/python -m tests.e2e.containers.image --no-checks $(IMAGE_ARGS) $(VENV)/image.tar
 	PATH="$$(tests/support/fetch-helm):$$PATH" tests/e2e/containers/lab $(VENV)/image.tar python -m tests.e2e.helm_lab
 
@@ -83,38 +98,46 @@ docs: $(INSTALLED) $(SITE)/ready  ## build the documentation website into site/
 bench kubernetes suites: export PYTHONPATH := $(abspath $(NATIVE))
 bench: COST := $(filter cost,$(ONLY))
 bench: MODULE := $(filter isolation shapes,$(ONLY))
-bench: $(NATIVE)/ready  ## benchmark rusd against etcd 3.7; writes docs/benchmarks.md (ONLY=production, tool, fleet, members, replicas, standby or sizing: one section; ONLY=cost BASE=COMMIT: event loop time per request; ONLY=isolation: beside abusive clients; ONLY=shapes: the worst request shapes)
+# It writes docs/benchmarks.md. ONLY=production, tool, fleet, members, replicas, standby or sizing: one section.
+# ONLY=isolation: beside abusive clients. ONLY=shapes: the worst request shapes.
+# ONLY=cost BASE=COMMIT: event loop time per request, against that commit.
+bench: $(NATIVE)/ready  ## benchmark rusd against etcd 3.7
 	$(BIN)/python -m benchmarks$(if $(MODULE),.$(MODULE))$(if $(COST),.versions $(BASE) $(NATIVE),$(if $(filter-out $(MODULE),$(ONLY)), --only '$(ONLY)')) $(BENCH_ARGS)
 	$(if $(ONLY)$(BENCH_ARGS),,PATH="$$(tests/fetch-etcd 3.7):$$PATH" $(BIN)/python -m benchmarks.archive)
 
-kubernetes: $(NATIVE)/ready  ## run Kubernetes' control plane on rusd and on real etcd; writes a table into docs/kubernetes/kubernetes.md
+kubernetes: $(NATIVE)/ready  ## run Kubernetes' control plane on rusd and on etcd
 	$(BIN)/python -m tests.e2e.kubernetes $(KUBERNETES_ARGS)
 	$(if $(KUBERNETES_ARGS),,$(BIN)/python -m tests.e2e.kubernetes.archive)
 	$(if $(KUBERNETES_ARGS),,$(BIN)/python -m tests.e2e.kubernetes.standby)
 	$(if $(KUBERNETES_ARGS),,$(BIN)/python -m tests.e2e.kubernetes.runaway)
 
-suites: $(NATIVE)/ready  ## run etcd's own command-line and common tests on rusd and on real etcd: an hour (SUITES_ARGS="--only ...")
+# It takes an hour. SUITES_ARGS="--only PATTERN": these tests.
+suites: $(NATIVE)/ready  ## run etcd's own test suites on rusd and on etcd
 	$(BIN)/python -m tests.e2e.suites $(SUITES_ARGS)
 
-matrix: $(READY)  ## simulate every combination of intact, lost, old, foreign, restored and corrupt disks, in every start order
+matrix: $(READY)  ## simulate all combinations of disk states and start orders
 	$(BIN)/python -m tests.sim.matrix
 
 .PHONY: spec
-spec:  ## check the TLA+ specification of Raft with TLC; needs Java (ONLY=: these checks; TLA2TOOLS=: another jar)
+# It needs Java. ONLY: these checks. TLA2TOOLS: another jar.
+spec:  ## model-check the TLA+ specification of Raft
 	$(or $(PYTHON),python3) -m tests.spec $(ONLY)
 
-soak: $(READY)  ## run the long checks, and record their results in docs/long-checks.md (MINUTES=10 for each simulation; ONLY=: these jobs)
+# ONLY: these jobs of tests/support/jobs.py. MINUTES: the time for each simulation.
+soak: $(READY)  ## run the long checks, and record their results
 	VENV=$(VENV) SEED=$(SEED) $(BIN)/python -m tests.support.jobs soak $(ONLY)
 
 dist: $(if $(wildcard $(READY)),$(READY),$(BUILDER))  ## build the wheel and the source distribution into dist/
 	$(BIN)/python -m build --no-isolation
 
-image:  ## build the container image for this machine's architecture, as rusd (IMAGE=..., IMAGE_ARGS=: options of docker build)
+# IMAGE: its name. IMAGE_ARGS: options of docker build.
+image:  ## build the container image
 	docker build $(IMAGE_ARGS) -f cluster/Dockerfile -t $(IMAGE) .
 
 include cluster/release.mk
 
-lock: $(READY)  ## regenerate the lock files from pyproject.toml (LOCK_ARGS=--upgrade: with the newest versions)
+# LOCK_ARGS=--upgrade: with the newest versions.
+lock: $(READY)  ## regenerate the lock files from pyproject.toml
 	$(LOCK) --group dev pyproject.toml -o requirements/dev.lock
 	$(LOCK) --constraint requirements/dev.lock pyproject.toml -o requirements/server.lock
 	$(LOCK) --constraint requirements/dev.lock --extra archive pyproject.toml -o requirements/image.lock

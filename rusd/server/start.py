@@ -4,6 +4,7 @@ import gc
 import os
 import sys
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pkgutil import resolve_name
 from typing import NoReturn
 
@@ -49,20 +50,25 @@ def _validate_and_run(args: Sequence[str], extensions: Mapping[str, str]) -> NoR
 
 
 def _print_first_steps(config: Config) -> None:
-    """Prints an example command and the console's URL, if stderr is an interactive terminal."""
+    """Prints the endpoint, the console's URL and a command to try, if the log is for people."""
     url = config.listen_client_urls[0]
-    if config.log_format == "json" or url.is_secure or not sys.stderr.isatty():
+    if config.log_format == "json" or url.is_secure:
         return
-    # Only needed on a terminal.
     from rusd.runtime.prog_name import program_name
     from rusd.wire.address import join_host_port
 
     address = url.text if url.is_unix else join_host_port(url.host, url.port)
     endpoints_flag = "" if url.port == 2379 else f"--endpoints {address} "
-    lines = [f"\nIn another terminal: {program_name()} ctl {endpoints_flag}put greeting hello"]
+    lines = [
+        f"\nrusd serves the etcd API at {address}. Ctrl-C stops it.",
+        f"In another terminal: {program_name()} ctl {endpoints_flag}put greeting hello",
+    ]
     if "console" in config.extensions and config.enable_grpc_gateway and not url.is_unix:
         lines.append(f"In a browser: http://{address}/console")
-    print(*lines, "", sep="\n", file=sys.stderr, flush=True)
+    # A redirected stderr gets only log records.
+    stream = sys.stderr if os.isatty(2) else sys.stdout
+    with suppress(OSError):  # a closed pipe or a full disk must not stop the member
+        print(*lines, "", sep="\n", file=stream, flush=True)
 
 
 def _has_data(config: Config) -> bool:

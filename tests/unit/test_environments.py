@@ -53,3 +53,14 @@ def test_other_python_is_found_and_only_an_environment_is_emptied(
     venv("create", tmp_path)
     venv("check", tmp_path)
     assert (directory / "old").exists() != is_environment
+
+
+@pytest.mark.slow
+def test_moved_or_copied_environment_is_rejected_and_a_linked_one_is_not(tmp_path: Path) -> None:
+    original = tmp_path / "with space"
+    run_command(_PYTHON, "-m", "venv", original / "env")
+    venv("check", original)
+    (tmp_path / "link").symlink_to(original)
+    venv("check", tmp_path / "link")
+    venv("check", shutil.copytree(original, tmp_path / "copy", symlinks=True), code=1)
+    venv("check", original.rename(tmp_path / "moved"), code=1)
