@@ -60,6 +60,8 @@ class ServerCommand(LazyGroup):
 
         from rusd.cli.ctl import ctl
 
+        if word in ("serve", "server", "start", "run"):
+            return "; the server has no subcommand: run `rusd`, followed only by flags"
         commands = {name: f"rusd {name}" for name in self.lazy_subcommands}
         commands = {name: f"rusd ctl {name}" for name in ctl.lazy_subcommands} | commands
         matches = get_close_matches(word, commands, 1)

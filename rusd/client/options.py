@@ -161,6 +161,11 @@ def resolve_options(endpoints: str | Sequence[str] | None, given: ClientOptions)
     The variables are read only if `endpoints` is None, so that their credentials are never sent to
     a different cluster.
     """
+    if unknown := sorted(given.keys() - set(Options._fields)):
+        raise TypeError(
+            f"unknown client option {', '.join(unknown)}; give the members' addresses as in "
+            f'Client(["127.0.0.1:2379"]), and see ClientOptions for the other settings'
+        )
     if endpoints is None:
         values = _from_environment()
     else:

@@ -5,6 +5,7 @@ YAML.
 import json
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, fields
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from rusd.config import go_literals
@@ -48,9 +49,9 @@ def choice(*choices: str) -> FlagType:
     return FlagType("|".join(choices), parse)
 
 
-def _with_go_flag_errors(parse: Callable[[str], Any]) -> Callable[[str], Any]:
+def _with_go_flag_errors(parse: Callable[[str], Any], expected: str) -> Callable[[str], Any]:
     """Wraps a parser so that it fails with the two messages of Go's flag package: "parse error" and
-    "value out of range".
+    "value out of range". The first is followed by `expected`, which describes the syntax.
     """
 
     def parsed(text: str) -> Any:
@@ -59,7 +60,7 @@ def _with_go_flag_errors(parse: Callable[[str], Any]) -> Callable[[str], Any]:
         except go_literals.OutOfRangeError:
             raise ValueError("value out of range") from None
         except ValueError:
-            raise ValueError("parse error") from None
+            raise ValueError(f"parse error; expected {expected}") from None
 
     return parsed
 
@@ -136,31 +137,42 @@ def _seconds_from_yaml(text: str) -> str:
     return f"{number}ns" if number.isdigit() else text
 
 
-_parse_uint32: Final = _with_go_flag_errors(
-    lambda text: go_literals.parse_int(text, bits=32, signed=False)
-)
+_INTEGER_SYNTAX: Final = "a whole number without a unit"
+_SIZE_SYNTAX: Final = "a number of bytes without a unit: 1 MiB is 1048576, 8 GiB is 8589934592"
+_parse_uint32: Final = partial(go_literals.parse_int, bits=32, signed=False)
 
 TEXT: Final = FlagType("text", str)
-BOOL: Final = FlagType("bool", _with_go_flag_errors(go_literals.parse_bool), bool_from_yaml)
-INT: Final = FlagType("n", _with_go_flag_errors(go_literals.parse_int), _number_from_yaml)
+BOOL: Final = FlagType(
+    "bool", _with_go_flag_errors(go_literals.parse_bool, "true or false"), bool_from_yaml
+)
+INT: Final = FlagType(
+    "n", _with_go_flag_errors(go_literals.parse_int, _INTEGER_SYNTAX), _number_from_yaml
+)
 UINT: Final = FlagType(
     "n",
-    _with_go_flag_errors(lambda text: go_literals.parse_int(text, signed=False)),
+    _with_go_flag_errors(lambda text: go_literals.parse_int(text, signed=False), _INTEGER_SYNTAX),
     _number_from_yaml,
 )
-UINT32: Final = FlagType("n", _parse_uint32, _number_from_yaml)
+UINT32: Final = FlagType(
+    "n", _with_go_flag_errors(_parse_uint32, _INTEGER_SYNTAX), _number_from_yaml
+)
+BYTES: Final = INT._replace(parse=_with_go_flag_errors(go_literals.parse_int, _SIZE_SYNTAX))
+BYTES_UINT32: Final = UINT32._replace(parse=_with_go_flag_errors(_parse_uint32, _SIZE_SYNTAX))
 MILLISECONDS: Final = FlagType(
-    "ms", lambda text: _parse_uint32(text) / 1000, _number_from_yaml, go_literals.format_duration
+    "ms",
+    _with_go_flag_errors(lambda text: _parse_uint32(text) / 1000, "milliseconds without a unit"),
+    _number_from_yaml,
+    go_literals.format_duration,
 )
 SECONDS: Final = FlagType(
     "duration",
-    _with_go_flag_errors(_parse_seconds),
+    _with_go_flag_errors(_parse_seconds, "a duration with a unit, such as 500ms, 5s or 1h"),
     _seconds_from_yaml,
     go_literals.format_duration,
 )
 DAYS: Final = FlagType(
     "days|duration",
-    _with_go_flag_errors(_parse_days),
+    _with_go_flag_errors(_parse_days, "a duration such as 7d or 12h"),
     _seconds_from_yaml,
     go_literals.format_duration,
 )

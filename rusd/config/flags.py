@@ -12,6 +12,8 @@ from typing import Any, Final, NamedTuple
 from rusd.config.feature_gates import SET_MEMBER_LOCAL_ADDR
 from rusd.config.flag_types import (
     BOOL,
+    BYTES,
+    BYTES_UINT32,
     DAYS,
     FEATURE_GATES,
     INITIAL_CLUSTER,
@@ -160,14 +162,14 @@ class Config(NamedTuple):
         UINT, "5", "WAL files are deleted once no member needs them", IGNORED
     )
     memory_limit: int = _member_flag(
-        INT,
+        BYTES,
         "0",
         "bytes of memory that this member plans for, on a shared host; 0 means the machine's "
         "memory or the cgroup's limit",
     )
     memory_mlock: str = _member_flag(BOOL, "false", "the database is not memory-mapped", IGNORED)
     quota_backend_bytes: int = _member_flag(
-        INT,
+        BYTES,
         "0",
         "database size above which writes are rejected (NOSPACE alarm); 0 means 2 GiB, -1 no limit",
     )
@@ -188,7 +190,7 @@ class Config(NamedTuple):
     )
     max_txn_ops: int = _member_flag(UINT, "128", "maximum number of operations in a transaction")
     max_request_bytes: int = _member_flag(
-        UINT32, "1572864", "maximum size of a client request, in bytes"
+        BYTES_UINT32, "1572864", "maximum size of a client request, in bytes"
     )
     max_concurrent_streams: int = _member_flag(
         UINT32, "4294967295", "maximum number of open streams per client connection"
@@ -472,7 +474,7 @@ class Config(NamedTuple):
         BOOL, "false", "test-restore the archive (`rusd archive verify`) before each base backup"
     )
     archive_spool: int = _archive_flag(
-        INT, "1073741824", "maximum local buffer, in bytes, while the object store is unavailable"
+        BYTES, "1073741824", "maximum local buffer, in bytes, while the object store is unavailable"
     )
 
     enable_pprof: str = _monitoring_flag(

@@ -308,7 +308,10 @@ def _describe_oversized_frame(start: bytes, length: int) -> str:
     if start.startswith(_TLS_RECORD_PREFIX):
         return "received a TLS handshake on a peer URL without TLS"
     if start.startswith(_HTTP_REQUEST_PREFIXES):
-        return f"received an HTTP request on the peer port; {_MIXED_CLUSTER_HINT}"
+        return (
+            "received an HTTP request on the peer port; clients must use a client URL; "
+            f"{_MIXED_CLUSTER_HINT}"
+        )
     if start.startswith(b"HTTP"):
         return f"received an HTTP response, so this is not a rusd peer URL; {_MIXED_CLUSTER_HINT}"
     return f"a frame of {length} bytes exceeds the size limit"

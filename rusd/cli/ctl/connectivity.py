@@ -112,12 +112,16 @@ def _describe_error(error: Exception, phase: str, target: str, secure: bool) -> 
     if isinstance(error, TimeoutError):
         return f"no response to the {phase}"
     if phase == "HTTP/2 preface" and isinstance(error, ConnectionError):
+        port_advice = "check that this is the client port (2379), not the peer port (2380)"
         if secure:
             # In TLS 1.3, a client certificate is rejected after the handshake.
             return (
-                "closed after the TLS handshake: is --cert missing, or not trusted by the member?"
+                "closed after the TLS handshake: is --cert missing, or not trusted by the member? "
+                f"Also {port_advice}"
             )
-        return f"connection closed; if the member uses TLS, connect to https://{target}"
+        return (
+            f"connection closed; {port_advice}; if the member uses TLS, connect to https://{target}"
+        )
     if secure:
         import ssl
 

@@ -144,6 +144,7 @@ def test_unwritable_log_output_fails_with_one_line(tmp_path: Path) -> None:
     [
         ("healthchek", "rusd healthcheck"),
         ("put", "rusd ctl put"),
+        ("serve", "run `rusd`, followed only by flags"),
         ("--data-dri=x", "--data-dir"),
         ("xyzzy", "rusd --help"),
         ("--log-level=a\nb", "a\\nb"),

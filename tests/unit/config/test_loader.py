@@ -62,6 +62,7 @@ def test_arbitrary_arguments_raise_only_config_errors(args: list[str]) -> None:
         (["--heartbeat-interval", "089"], "-heartbeat-interval: parse error"),
         (["--max-txn-ops", "1" * 30], "-max-txn-ops: value out of range"),
         (["--max-txn-ops", "1 "], "-max-txn-ops: parse error"),
+        (["--quota-backend-bytes=8GB"], "parse error; expected a number of bytes without a unit"),
         (["--pre-vote=maybe"], 'invalid value "maybe" for flag -pre-vote: parse error'),
         (["--grpc-keepalive-min-time", "5"], "-grpc-keepalive-min-time: parse error"),
         (["--grpc-keepalive-min-time", "-5s"], "-grpc-keepalive-min-time: value out of range"),
@@ -105,6 +106,7 @@ def test_flag_conflicts_with_its_variable() -> None:
 
 def test_error_names_an_unparsable_variable() -> None:
     line = 'invalid value "abc" for ETCD_HEARTBEAT_INTERVAL: parse error'
+    line += "; expected milliseconds without a unit"
     assert config_error(ETCD_HEARTBEAT_INTERVAL="abc") == (line, 1)
 
 
