@@ -55,7 +55,7 @@ def ensure_format(data_dir: Path, level: int = MAX_FEATURE_LEVEL) -> None:
             "release of rusd: it was not modified. To move the data, start the version that wrote "
             "it, and run `rusd snapshot save FILE`. Then stop all members, and run this version's "
             "`rusd snapshot restore FILE` with a new --data-dir for each (see "
-            "docs/operations/upgrades.md)"
+            "docs/operations/backup.md)"
         )
     elif found > _format_of(level):
         made_by = _read_program(data_dir) or "a newer rusd"

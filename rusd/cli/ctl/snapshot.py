@@ -66,7 +66,7 @@ def _fence(session: CommandSession) -> None:
     # Printed first, because a call that fails may still have had its effect.
     click.echo(
         "Fencing the cluster. It stays fenced if this command fails; see"
-        " docs/migration/with-snapshot.md#from-rusd-to-etcd.",
+        " docs/migration/with-snapshot.md#return-to-etcd.",
         err=True,
     )
     request = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=FENCE_PREFIX, alarm=CORRUPT)

@@ -14,5 +14,7 @@ The test passes if writes were acknowledged in 99.9 % of the seconds in which a 
 was available (`AvailabilityTracker`), no acknowledged write was lost, no lease expired early, and
 the cluster finishes with three voters and no alarm.
 
-docs/concepts/guarantees.md describes what `--all-features` adds.
+`--all-features` adds a read replica, a standby, authentication, an archive, quotas, the audit log,
+link faults, a rolling upgrade and a CA rotation, and ends with a restore and a promotion. It also
+checks linearizability, locks, and that resource usage levels off. A slow leak goes unnoticed.
 """
