@@ -3,8 +3,8 @@
 Jobs run one after the other, from the repository root. The output ends with one line for each job:
 passed, failed, or not run and why. The Makefile sets VENV and SEED for the commands.
 
-Each job of `make soak` also records its result in docs/long-checks.md. After changing the list of
-jobs, regenerate that page with `python -m tests.support.jobs page`.
+Each job of `make soak` also records its result in docs/testing.md. After changing the list of
+jobs, update the markers in that page and run `python -m tests.support.jobs page`.
 """
 
 import os
@@ -39,7 +39,7 @@ class Job:
     """Names on PATH, or absolute paths."""
     needs_root: bool = False
     checks: str = ""
-    """The job's description in docs/long-checks.md."""
+    """The job's description in docs/testing.md."""
 
     def parameters(self) -> list[str]:
         """Returns the environment variables that determine what the job checks, as NAME=value."""

@@ -1,5 +1,6 @@
 """A check that cannot run on this machine is reported, and never omitted silently."""
 
+import json
 import os
 import re
 import subprocess
@@ -51,18 +52,33 @@ def test_job_summary_says_what_ran_and_what_did_not(capfd: pytest.CaptureFixture
     assert not run_jobs(jobs, require_all=True)
 
 
-def test_long_checks_page_shows_the_recorded_results_of_all_jobs() -> None:
+def test_testing_page_shows_the_recorded_results_of_all_jobs() -> None:
     assert all(SOAK_RESULTS.descriptions.values())
-    page = (SOAK_RESULTS.root / "docs/long-checks.md").read_text()
+    page = (SOAK_RESULTS.root / "docs/testing.md").read_text()
     assert page == SOAK_RESULTS.render(), "run python -m tests.support.jobs page"
+    shown = re.findall(r"^\| `(\S+)` \|", page, re.MULTILINE)
+    assert sorted(shown) == sorted(SOAK_RESULTS.descriptions), "each job must match one marker"
+
+
+def _new_page(root: Path, descriptions: dict[str, str]) -> ResultsPage:
+    (root / "docs").mkdir()
+    (root / "docs/testing.md").write_text("<!-- results * -->\n<!-- /results -->\n")
+    return ResultsPage(root, descriptions)
+
+
+def _run_with(settings: str, program: str, page: ResultsPage) -> list[str]:
+    """Runs job `a` with the given variables, and returns the results that the page then shows."""
+    variables = dict(each.split("=") for each in settings.split())
+    with patch.dict(os.environ, variables, clear=True, PATH=os.defpath):
+        run_jobs({"a": Job(f"{program} $MINUTES")}, require_all=True, page=page)
+    return re.findall(r"(?:passed|FAILED)(?:, \w+)?", page.render().replace("*", ""))
 
 
 def test_only_jobs_that_ran_change_their_results(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (tmp_path / "docs").mkdir()
     monkeypatch.setenv("MINUTES", "7")
-    page = ResultsPage(tmp_path, dict.fromkeys("abc", "x"))
+    page = _new_page(tmp_path, dict.fromkeys("abc", "x"))
     impossible = Job("true", ("no-such-program",))
     run_jobs({"a": Job("true"), "b": Job("true $MINUTES")}, require_all=False, page=page)
     run_jobs({"a": Job("false"), "b": impossible, "c": impossible}, require_all=False, page=page)
@@ -76,60 +92,61 @@ def test_only_jobs_that_ran_change_their_results(
 @pytest.mark.parametrize(
     ("first", "second", "shown"),
     [
-        ("", "PYTEST_ADDOPTS=-kx", ["whole passed", "filtered passed"]),
-        ("MINUTES=10", "MINUTES=9", ["whole passed", "shortened passed"]),
-        ("MINUTES=4", "MINUTES=3", ["shortened passed", "shortened passed"]),
-        ("STORES=a", "STORES=b", ["filtered passed", "filtered passed"]),
-        ("MINUTES=4", "MINUTES=4", ["shortened passed"]),
-        ("STORES=a MINUTES=4", "MINUTES=10", ["whole passed"]),
+        ("", "PYTEST_ADDOPTS=-kx", ["passed", "passed, filtered"]),
+        ("MINUTES=10", "MINUTES=9", ["passed", "passed, shortened"]),
+        ("MINUTES=4", "MINUTES=3", ["passed, shortened", "passed, shortened"]),
+        ("STORES=a", "STORES=b", ["passed, filtered", "passed, filtered"]),
+        ("MINUTES=4", "MINUTES=4", ["passed, shortened"]),
+        ("STORES=a MINUTES=4", "MINUTES=10", ["passed"]),
     ],
 )
 def test_job_result_replaces_only_runs_that_checked_no_more(
     first: str, second: str, shown: list[str], tmp_path: Path
 ) -> None:
-    (tmp_path / "docs").mkdir()
-    page = ResultsPage(tmp_path, {"a": ""})
-    for settings in (first, second):
-        variables = dict(each.split("=") for each in settings.split())
-        with patch.dict(os.environ, variables, clear=True, PATH=os.defpath):
-            run_jobs({"a": Job("true $MINUTES")}, require_all=True, page=page)
-    cells = re.findall(r"(\w+) \| (passed|FAILED)", page.render().replace("*", ""))
-    assert list(map(" ".join, cells)) == shown
+    page = _new_page(tmp_path, {"a": ""})
+    _run_with(first, "true", page)
+    assert _run_with(second, "true", page) == shown
 
 
-def test_failure_is_shown_beside_the_first_pass_after_it(tmp_path: Path) -> None:
-    (tmp_path / "docs").mkdir()
-    page = ResultsPage(tmp_path, {"a": ""})
-    for command, shown in (
-        ("false", ["FAILED"]),
-        ("false", ["FAILED"]),
-        ("true", ["FAILED", "passed"]),
-        ("true", ["passed"]),
-    ):
-        run_jobs({"a": Job(command)}, require_all=True, page=page)
-        assert re.findall(r"\| \**(passed|FAILED)", page.render()) == shown
+@pytest.mark.parametrize(
+    ("failing", "passing", "shown"),
+    [
+        ("MINUTES=10", "MINUTES=9", ["FAILED", "passed, shortened"]),
+        ("MINUTES=10", "STORES=a", ["FAILED", "passed, filtered"]),
+        ("MINUTES=60", "MINUTES=10", ["FAILED", "passed"]),
+        ("MINUTES=10", "MINUTES=10", ["passed"]),
+        ("STORES=a MINUTES=4", "MINUTES=10", ["passed"]),
+    ],
+)
+def test_failure_stays_recorded_and_is_shown_until_a_pass_covers_it(
+    failing: str, passing: str, shown: list[str], tmp_path: Path
+) -> None:
+    page = _new_page(tmp_path, {"a": ""})
+    for _ in range(2):
+        _run_with(failing, "false", page)
+    for _ in range(2):
+        assert _run_with(passing, "true", page) == shown
+    recorded = json.loads((tmp_path / "docs/long-checks.json").read_text())
+    assert [run["passed"] for run in recorded["a"]] == [False, False, True]
 
 
 def test_concurrent_job_runners_lose_no_result(tmp_path: Path) -> None:
-    (tmp_path / "docs").mkdir()
-    page = ResultsPage(tmp_path, {str(number): "" for number in range(40)})
+    page = _new_page(tmp_path, {str(number): "" for number in range(40)})
 
     def run(name: str) -> bool:
         return run_jobs({name: Job("true")}, require_all=True, page=page)
 
     with ThreadPoolExecutor(8) as runners:
         assert all(runners.map(run, page.descriptions))
-    assert (tmp_path / "docs/long-checks.md").read_text().count("| passed") == 40
+    assert (tmp_path / "docs/testing.md").read_text().count("| passed") == 40
 
 
 @pytest.mark.slow
 def test_job_result_names_the_files_that_differ_from_its_commit() -> None:
     git = f"{require_program('git')} -c user.name=test -c user.email= -c commit.gpgsign=false"
     commit_all = f"{git} add . && {git} commit --quiet --message=test"
-    subprocess.run(
-        f"{git} init && mkdir docs && touch code && {commit_all}", shell=True, check=True
-    )
-    page = ResultsPage(Path.cwd(), {"a": ""})
+    subprocess.run(f"{git} init && touch code && {commit_all}", shell=True, check=True)
+    page = _new_page(Path.cwd(), {"a": ""})
     commit = page.current_commit()
     for command, suffix in (
         ("true", ""),
