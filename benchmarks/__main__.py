@@ -35,8 +35,9 @@ from benchmarks import (
 from benchmarks.goals import ROWS, ROWS_BY_NAME, SIZING
 from benchmarks.load import LoadGenerators
 from benchmarks.machine import InterferenceMeter, RequestCpuMeter, description, filesystem
-from benchmarks.report import format_value, notes, table, write_documentation
+from benchmarks.report import write_documentation
 from benchmarks.results import SECTIONS, BenchmarkResults, SectionRun, load_runs, save_runs
+from benchmarks.tables import format_value, terminal_table
 from benchmarks.testbed import SHORT, BenchmarkTestbed, Sizes, Workload, WorkloadGroup, new_members
 from tests.support.members import rusd_command
 
@@ -162,27 +163,23 @@ def measure_group(
     ]
     while remaining:
         initial_count = len(remaining)
+        rows = [name for workload in remaining for name in workload.rows]
         try:
             with new_testbed() as testbed:
-                results.record_interference(
-                    f"the data load for {group.name} of {subject}", testbed.prepare_interference
-                )
+                results.record_interference(rows, subject, testbed.prepare_interference)
                 while remaining and (
                     len(remaining) == initial_count or len(testbed.running) >= group.members
                 ):
                     _measure_workload(remaining.pop(0), subject, testbed, results)
         except Exception as error:  # even a bug in the benchmark must not lose other rows
-            rows = [name for workload in remaining for name in workload.rows]
-            _record_failure(
-                results, ", ".join(rows) or f"the teardown of {group.name}", subject, error
-            )
+            unmeasured = [name for workload in remaining for name in workload.rows]
+            _record_failure(results, unmeasured or rows, subject, error)
             return
 
 
 def _measure_workload(
     workload: Workload, subject: str, testbed: BenchmarkTestbed, results: BenchmarkResults
 ) -> None:
-    label = ", ".join(workload.rows)
     testbed.generators.peak_cpu_fraction = 0.0
     testbed.cpu_per_request = None
     background = InterferenceMeter()
@@ -199,21 +196,24 @@ def _measure_workload(
             testbed.cpu_per_request = cpu_meter.cpu_per_request()
         if testbed.cpu_per_request:
             results.add_cpu_time(workload.rows[0], subject, testbed.cpu_per_request)
+    except standby.StandbyError as error:
+        _record_failure(results, workload.rows, "rusd", error)
     except Exception as error:  # as above
-        _record_failure(results, label, subject, error)
+        _record_failure(results, workload.rows, subject, error)
     if testbed.generators.peak_cpu_fraction > _GENERATOR_SATURATION:
-        results.generator_bound.add(f"{label} of {subject}")
-    results.record_interference(f"{label} of {subject}", background.share())
+        for name in workload.rows:
+            results.generator_bound.setdefault(name, []).append(subject)
+    results.record_interference(workload.rows, subject, background.share())
 
 
 def _record_failure(
-    results: BenchmarkResults, label: str, subject: str, error: BaseException
+    results: BenchmarkResults, names: Sequence[str], subject: str, error: BaseException
 ) -> None:
     # The tail of a server's log says why it exited.
     reason = " ".join(str(error).split())[-300:] or type(error).__name__
-    text = f"{label} of {subject}: {reason}"
-    print(text, file=sys.stderr)
-    results.failures.append(text)
+    print(f"{', '.join(names)} of {subject}: {reason}", file=sys.stderr)
+    for name in names:
+        results.failures.setdefault(name, {}).setdefault(subject, []).append(reason)
 
 
 def measure(
@@ -242,7 +242,7 @@ def measure(
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Runs the benchmark. Returns 1 if a row could not be measured, otherwise 0."""
+    """Runs the benchmark. Returns 1 if rusd failed a workload or the run was interrupted."""
     arguments = _parse_arguments(argv)
     if arguments.list:
         for row in ROWS:
@@ -270,7 +270,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         run = SectionRun(day, machine, BenchmarkResults())
         if arguments.update and (recorded := load_runs(_RESULTS_FILE).get(section)):
             recorded.figures.discard(set(names))
-            recorded.updates.append(f"{run.origin}, in a later run: {', '.join(names)}.")
+            origin = f"{run.origin}, on {dict(machine)['processor']}"
+            recorded.updates.update(dict.fromkeys(names, origin))
             run = recorded
         runs[section] = run
         save: Callable[[], None] = (
@@ -281,10 +282,9 @@ def main(argv: Sequence[str] | None = None) -> int:
                 measure(run.figures, subjects, names, sizes, Path(scratch), save)
         except KeyboardInterrupt:
             interrupted = True
-            run.figures.failures.append("some rows or rounds: the run was interrupted")
+            run.figures.is_interrupted = True
             save()
-        print(table(run.figures, [ROWS_BY_NAME[name] for name in names]))
-        print(*notes(run.figures), sep="\n", flush=True)
+        print(terminal_table(run, [ROWS_BY_NAME[name] for name in names]), flush=True)
     if publishable:
         write_documentation(_ROOT)
     print(f"{time.monotonic() - started_at:.0f} s", file=sys.stderr)
@@ -292,7 +292,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         print("Short run: the sizes are smaller than the row titles state.")
     if arguments.json:
         save_runs(arguments.json, runs)
-    return 1 if any(run.figures.failures for run in runs.values()) else 0
+    return int(interrupted or any(run.figures.rusd_failures for run in runs.values()))
 
 
 def _record(section: str, run: SectionRun) -> None:

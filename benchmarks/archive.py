@@ -228,19 +228,26 @@ def measure_restore(directory: Path, keys: int, changes: int) -> None:
         subprocess.run((*program, str(directory / "backup")), check=True, capture_output=True)
     etcdutl = shutil.which("etcdutl")
     assert etcdutl, "etcdutl is missing: PATH=$(tests/fetch-etcd 3.7):$PATH"
-    commands = {
-        "rusd archive restore": (*rusd_command(), "archive", "restore", url),
-        "etcdutl snapshot restore": (etcdutl, "snapshot", "restore", str(directory / "backup")),
-    }
-    for name, command in commands.items():
-        took = []
-        for number in range(3):
-            data = directory / f"restored{number}"
-            started_at = time.monotonic()
-            subprocess.run((*command, f"--data-dir={data}"), check=True, capture_output=True)
-            took.append(time.monotonic() - started_at)
-            shutil.rmtree(data)
-        print(f"{name:26} {median(took):6.1f} s")
+    rusd_s = _restore_seconds(directory, *rusd_command(), "archive", "restore", url)
+    print(f"rusd archive restore       {rusd_s:6.1f} s")
+    try:
+        etcd_s = _restore_seconds(directory, etcdutl, "snapshot", "restore", directory / "backup")
+    except subprocess.CalledProcessError as error:
+        print(f"etcdutl snapshot restore   failed: {error.stderr.decode()}")
+    else:
+        print(f"etcdutl snapshot restore   {etcd_s:6.1f} s")
+
+
+def _restore_seconds(directory: Path, *command: str | Path) -> float:
+    """Returns the median time of three restores. Raises CalledProcessError if one fails."""
+    took = []
+    for number in range(3):
+        data = directory / f"restored{number}"
+        started_at = time.monotonic()
+        subprocess.run((*command, f"--data-dir={data}"), check=True, capture_output=True)
+        took.append(time.monotonic() - started_at)
+        shutil.rmtree(data)
+    return median(took)
 
 
 def main() -> None:

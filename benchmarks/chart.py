@@ -1,13 +1,12 @@
 """Draws the SVG bar charts of docs/benchmarks.md and docs/operations/overload.md."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping, Sequence
 from html import escape
 from math import log10
 from textwrap import wrap
 from typing import Final
 
-from benchmarks.highlights import highlight_origins, highlights
-from benchmarks.results import SectionRun
+from benchmarks.tables import RecordedRow, format_value
 
 _COLORS: Final = {"etcd": "#8c959f", "rusd": "#0969da"}
 _WIDTH_PX: Final = 760
@@ -16,29 +15,28 @@ _MAX_BAR_PX: Final = 340
 _LABEL_CHARACTERS: Final = 38
 
 
-def render_chart(runs: Mapping[str, SectionRun], format_value: Callable[[float, str], str]) -> str:
+def render_chart(rows: Sequence[RecordedRow]) -> str:
     """Returns an SVG document with one pair of bars per row, scaled to the pair's larger value.
 
-    `format_value` formats a result and its unit. Rows that lack a result are omitted.
+    Rows that lack a result are omitted.
     """
     elements = [
         _text(16, 28, "rusd compared with etcd", 'font-size="18"'),
         _text(16, 48, "Each pair of bars has its own scale, starting at zero."),
-        _text(16, 66, "For rates and keys, longer is better. For times and sizes, shorter is."),
+        _text(16, 66, "For rates, longer is better. For times and sizes, shorter is."),
     ]
-    y = 72
-    for heading, rows in highlights(runs).items():
-        elements.append(_text(16, y + 24, heading, 'font-weight="bold"'))
-        y += 36
-        for each in rows:
-            label = wrap(each.row.title.replace("`", ""), _LABEL_CHARACTERS)
-            elements += [_text(16, y + 11 + 15 * at, line) for at, line in enumerate(label)]
-            for offset, server, value in ((0, "etcd", each.etcd), (15, "rusd", each.rusd)):
-                width = round(_MAX_BAR_PX * value / max(each.etcd, each.rusd))
-                caption = f"{server} {format_value(value, each.row.unit)}"
-                elements += _bar(y + offset, server, width, caption)
-            y += 15 * max(2, len(label)) + 8
-    for origin in highlight_origins(runs):
+    y = 84
+    for each in rows:
+        if not (each.etcd and each.rusd):
+            continue
+        label = wrap(each.row.title.replace("`", ""), _LABEL_CHARACTERS)
+        elements += [_text(16, y + 11 + 15 * at, line) for at, line in enumerate(label)]
+        for offset, server, value in ((0, "etcd", each.etcd), (15, "rusd", each.rusd)):
+            width = round(_MAX_BAR_PX * value / max(each.etcd, each.rusd))
+            caption = f"{server} {format_value(value, each.row.unit)}"
+            elements += _bar(y + offset, server, width, caption)
+        y += 15 * max(2, len(label)) + 8
+    for origin in sorted({each.origin for each in rows}):
         y += 18
         elements.append(_text(16, y, origin, 'font-size="12"'))
     return _document(elements, y)

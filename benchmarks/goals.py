@@ -83,8 +83,8 @@ ONE_MEMBER: tuple[BenchmarkRow, ...] = (
     _throughput_row("put-1", "Put, 1 connection", RatioGoal(1.8)),
     _throughput_row("put-8", "Put, 8 connections", RatioGoal(2.5)),
     _throughput_row("put-64", "Put, 64 connections", RatioGoal(2.5)),
-    _throughput_row("put-same-8", "Put to a single key (h2load), 8 connections"),
-    _throughput_row("put-same-64", "Put to a single key (h2load), 64 connections", RatioGoal(3.0)),
+    _throughput_row("put-same-8", "Put to a single key, 8 connections"),
+    _throughput_row("put-same-64", "Put to a single key, 64 connections", RatioGoal(3.0)),
     _throughput_row("put-4k", "Put of 4 KB values under periodic compaction, 8 connections"),
     _throughput_row("put-32k", "Put of 32 KB values under periodic compaction, 8 connections"),
     _throughput_row(
@@ -94,7 +94,7 @@ ONE_MEMBER: tuple[BenchmarkRow, ...] = (
         "range-64", "Range of one cached key, linearizable, 64 connections", RatioGoal(8.0)
     ),
     _throughput_row(
-        "range-light-64", "Range of one cached key, linearizable, 64 connections (load.c)"
+        "range-light-64", "Range of one cached key, linearizable, 64 connections (lighter client)"
     ),
     _throughput_row(
         "serial-8", "Range of one cached key, serializable, 8 connections", RatioGoal(1.5)
@@ -108,17 +108,17 @@ ONE_MEMBER: tuple[BenchmarkRow, ...] = (
     ),
     _throughput_row(
         "txn-update-64",
-        "Kubernetes update: Txn (compare mod revision, put, else range), 64 connections",
+        "Kubernetes update, 64 connections",
         RatioGoal(2.5),
     ),
     _throughput_row(
         "txn-create-64",
-        "Kubernetes create: the same Txn with mod revision 0, new keys, 64 connections",
+        "Kubernetes create, 64 connections",
         RatioGoal(2.0),
     ),
     _throughput_row(
         "txn-conflict-64",
-        "Kubernetes conflict: the same Txn with an old mod revision, 64 connections",
+        "Kubernetes conflict, 64 connections",
     ),
     _throughput_row("bulk-new", "Txn of 100 puts, new keys, 8 connections", RatioGoal(2.0)),
     _throughput_row("bulk-over", "Txn of 100 puts, existing keys, 8 connections", RatioGoal(2.0)),
@@ -236,8 +236,8 @@ def _network_rows(
 
 QUOTA_VALUE_SIZES: Final = (100, 256, 600, 3000)
 _APISERVER: Final = "CPU time under kube-apiserver, three members with TLS"
-_OBJECTS: Final = "500,000 objects of 1 to 4 KB"
-_TEN_MILLION: Final = "10 million keys of 256 bytes"
+_OBJECTS: Final = "500,000 objects"
+_TEN_MILLION: Final = "10 million keys"
 
 PRODUCTION: tuple[BenchmarkRow, ...] = (
     *_network_rows(2, put_goal=RatioGoal(1.0, strict=True)),
@@ -268,7 +268,7 @@ PRODUCTION: tuple[BenchmarkRow, ...] = (
         "ms",
         AbsoluteGoal(100, "ms"),
     ),
-    _cost_row("1m-restore", "1 million keys of 256 bytes: restore and start", "s"),
+    _cost_row("1m-restore", "1 million keys: restore and start", "s"),
     _cost_row(
         "slow-disk-put",
         "1 ms per disk read: a put beside 256 uncached gets, p50",
@@ -347,132 +347,22 @@ STANDBY: tuple[BenchmarkRow, ...] = (
 )
 """Rows measured with one member as the source, without and with a rusd standby."""
 
-EVENT_LOOP_GOALS_US: Final = {
-    "txn-update-64": 10.0,
-    "put-64": 8.0,
-    "range-64": 2.5,
-    "three-update-64": 14.0,
-    "three-64": 11.0,
-    "three-range-64": 3.0,
-}
-"""The maximum event loop CPU time per request, in microseconds, by row."""
-
-_SINGLE_PUT_NOTE: Final = (
-    "As in etcd, a single put costs one WAL fsync and one round trip. rusd's remaining CPU "
-    "time is spread over many functions, each with cold caches. Pre-zeroing the WAL gained 8 "
-    "% (decision 0003); direct I/O would gain a few microseconds."
-)
-_BULK_NOTE: Final = (
-    "RocksDB takes about 30 % of the event loop's time: 0.4 µs to add a row to a batch and "
-    "0.1 to 0.8 µs to write it, with two or three rows per put. Single-writer memtables, "
-    "unordered writes and other memtable sizes gained nothing. RocksDB's threads use most of "
-    "the second core; decision 0059 describes what removed its stalls and what did not help. "
-    "At a lower priority they allow 6 % more throughput, but starve on a busy machine "
-    "(decision 0060)."
-)
-_UPDATE_NOTE: Final = (
-    "An update waits for the disk. Values of 1 KiB or more are now written to RocksDB only "
-    "once, which halves the bytes and leaves a third as many fsyncs over 4 ms."
-)
-_TAIL_LATENCY_NOTE: Final = (
-    "A WAL fsync queues behind the files that RocksDB writes, although they are small. "
-    "Merging fewer files (decision 0004) cut the latency during a compaction to a quarter, "
-    "and startup no longer rewrites files (decision 0059). The host's disk is shared, so some "
-    "fsyncs are slow even when this machine writes nothing else."
-)
-_SHARED_CORES_NOTE: Final = "Three members and the load generator share two cores."
-EVENT_LOOP_NOTE: Final = (
-    "The time is spread over many functions, and varies by a third with the load on the host. "
-    "Decision 0058 describes what helped and what did not."
-)
-_SNAPSHOT_NOTE: Final = (
-    "etcd sends its file as it is. rusd reads its events twice to convert them, from the disk if "
-    "the kernel has evicted them. Decision 0090 has figures for cached files."
-)
-_FLEET_NOTE: Final = (
-    "With one message per connection, nothing is batched: each pays for its own TLS record and "
-    "system calls. OpenSSL and the kernel take 40 % of rusd's time for a keep-alive, which also "
-    "opens a stream, and 50 % for a watch event. The rest is spread over many functions."
-)
-_APISERVER_NOTE: Final = (
-    "Almost every request is its own log entry, so peer messages, fsyncs and context switches "
-    "dominate. Larger batches would cost latency (decision 0091)."
-)
-_PROCESSOR_NOTE: Final = (
-    "One event loop serves these requests, while etcd uses both cores. Commit a95f1543 met these "
-    "goals on an AMD EPYC. On a 2 GHz Xeon, it differs from this version only by noise."
-)
-_INTERPRETER_NOTE: Final = "The interpreter and its modules are in memory from the start."
-MISSED_GOAL_NOTES: Final[dict[str, str]] = {
-    "rtt2-put": (
-        "On both servers, a put waits for one round trip and one fsync. The difference is within "
-        "the noise."
-    ),
-    "apiserver-config-maps": _APISERVER_NOTE,
-    "apiserver-pods": _APISERVER_NOTE,
-    "slow-disk-put": (
-        "Each uncached get is a task of its own, which keeps the event loop busy (decision 0022)."
-    ),
-    "objects-get": (
-        "One event loop serves all gets, and each cache miss copies and verifies a RocksDB block. "
-        "etcd reads mapped memory on both cores (decision 0022)."
-    ),
-    "10m-get": (
-        "etcd reads its whole file before it serves. rusd may serve while a worker still reads its "
-        "files into the page cache, and until then gets wait for the disk (decision 0022)."
-    ),
-    "keys-only": _PROCESSOR_NOTE,
-    "past-pages": _PROCESSOR_NOTE,
-    "keep-alive": _PROCESSOR_NOTE,
-    "standby-1-lag": (
-        "rusd takes over three times as many puts per second, so the same delay is more revisions. "
-        "Measured in time, the lag is similar."
-    ),
+_UNBATCHED: Final = "Nothing is batched, so each message needs its own TLS record and system calls."
+_INTERPRETER: Final = "The interpreter and its modules are in memory from the start."
+DEFICIT_CAUSES: Final = {
     "ctl-put": "Each command starts Python and imports grpcio. etcdctl works with rusd too.",
-    "start-empty": "Python imports every module before the member serves (decision 0066).",
-    "memory-idle": _INTERPRETER_NOTE,
-    "memory-20k": _INTERPRETER_NOTE,
+    "objects-hash": "RocksDB verifies, decompresses and copies each value, which etcd does not.",
+    "start-empty": "Python imports every module before the member serves.",
+    "memory-idle": _INTERPRETER,
+    "memory-20k": _INTERPRETER,
+    "standby-1-lag": "rusd takes more puts per second, so the same delay is more revisions.",
     "1m-restore": "etcd copies the file. rusd converts each record to RocksDB's rows.",
-    "10m-disk": "A value below 1 KiB is stored twice, to save a lookup (decision 0004).",
-    "tool-range-1": "With one request at a time, nothing is batched.",
-    "fleet-keepalive": _FLEET_NOTE,
-    "fleet-watch": _FLEET_NOTE,
-    "10m-snapshot": _SNAPSHOT_NOTE,
-    "10m-snapshot-put": (
-        f"{_SNAPSHOT_NOTE} A put can wait for such a read, because scans run on the event loop."
-    ),
-    "put-serial": _SINGLE_PUT_NOTE,
-    "three-serial": (f"{_SINGLE_PUT_NOTE} {_SHARED_CORES_NOTE}"),
-    "three-64": _SHARED_CORES_NOTE,
-    "serving": _SHARED_CORES_NOTE,
-    "delay-p50": _SINGLE_PUT_NOTE,
-    "range-64": (
-        "The load generator is the bottleneck: it saturates one of the two cores. The next "
-        "row uses a lighter one."
-    ),
-    "bulk-new": _BULK_NOTE,
-    "bulk-over": _BULK_NOTE,
-    "bulk-million": _BULK_NOTE,
-    "mixed-rate": (
-        "A request produces 30 KB of responses and events on average. Half of the event "
-        "loop's time goes into copying and sending the pages of 500, which come from memory "
-        "(decision 0032). Without pages, a request takes 23 µs instead of 41."
-    ),
-    "mixed-txn": _UPDATE_NOTE,
-    "mixed-event": _UPDATE_NOTE,
-    "p99-quiet": _TAIL_LATENCY_NOTE,
-    "worst-quiet": _TAIL_LATENCY_NOTE,
-    "worst-defrag": _TAIL_LATENCY_NOTE,
-    "worst-compact": _TAIL_LATENCY_NOTE,
-    "objects-hash": (
-        "RocksDB verifies, decompresses and copies each value, while etcd reads mapped "
-        "memory. A faster CRC-32 (ISA-L) would save a fifth. Only checksums stored with the "
-        "keys would match etcd, and every put would pay for them."
-    ),
+    "fleet-keepalive": _UNBATCHED,
+    "fleet-watch": _UNBATCHED,
+    "10m-disk": "A value below 1 KiB is stored twice, to save a lookup.",
+    "10m-snapshot": "etcd sends its file as it is. rusd reads its events twice to convert them.",
 }
-"""Why a goal is missed and what was tried, by row. The page shows it only for missed goals, and
-where etcd is ahead.
-"""
+"""Why etcd is ahead, by row."""
 
 ROWS = (
     *PRODUCTION,

@@ -15,6 +15,7 @@ import sys
 import tempfile
 import threading
 import time
+import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import closing, suppress
@@ -142,6 +143,8 @@ class Outcome:
     elections: int = 0
     peak_bytes: int = 0
     killed: int = 0
+    is_aborted: bool = False
+    """Whether the server failed in a way that prevented the measurement."""
     abuser: FloodCounts = field(default_factory=FloodCounts)
 
     @property
@@ -152,6 +155,7 @@ class Outcome:
     def harm(self) -> str:
         """What went wrong, or ""."""
         found = {
+            "failed to run": self.is_aborted,
             "out of memory": self.killed,
             "election": self.elections,
             "lease lost": self.has_lost_lease,
@@ -270,6 +274,8 @@ def measure(
 
 
 def _row(title: str, server: str, outcome: Outcome) -> str:
+    if outcome.is_aborted:
+        return f"| {title} | {server} | - | - | {outcome.harm} | - |"
     abuser = outcome.abuser
     return (
         f"| {title} | {server} | {outcome.p99_ms:,.0f} ms | {outcome.peak_bytes // MIB} MiB "
@@ -314,7 +320,11 @@ def main(argv: Sequence[str] | None = None) -> int:
         abuser.submit(_flood_for, 0, (), 0).result()  # so that its start is not measured
         for abuse in (abuses[name] for name in arguments.only or abuses):
             for server, command in commands.items():
-                outcome = measure(command, abuse, arguments.seconds, abuser)
+                try:
+                    outcome = measure(command, abuse, arguments.seconds, abuser)
+                except Exception:  # the row reports it, and the other rows are still measured
+                    traceback.print_exc()
+                    outcome = Outcome([_TIMEOUT_S], is_aborted=True)
                 outcomes.setdefault(abuse.title, {})[server] = outcome
                 print(_row(abuse.title, server, outcome), flush=True)
     if not (arguments.only or arguments.rusd_only) and arguments.seconds == _SECONDS:

@@ -1,7 +1,7 @@
 """Benchmark results, and their storage in docs/benchmarks.json."""
 
 import json
-from collections.abc import Mapping, Set
+from collections.abc import Mapping, Sequence, Set
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
@@ -40,29 +40,28 @@ class BenchmarkResults:
     """
 
     rounds: dict[str, dict[str, list[float]]] = field(default_factory=dict)
-    failures: list[str] = field(default_factory=list)
-    generator_bound: set[str] = field(default_factory=set)
-    """Rows and servers for which a load generator saturated its core."""
-    others: dict[str, float] = field(default_factory=dict)
+    failures: dict[str, dict[str, list[str]]] = field(default_factory=dict)
+    """The reason for each failed round, by row and server."""
+    generator_bound: dict[str, list[str]] = field(default_factory=dict)
+    """The servers for which a load generator saturated its core, by row."""
+    others: dict[str, dict[str, float]] = field(default_factory=dict)
     """The peak CPU share of unrelated processes, by row and server."""
-
     work: dict[str, dict[str, list[list[float]]]] = field(default_factory=dict)
     """CPU microseconds per request in each round: of all threads, and of the main thread."""
     versions: dict[str, str] = field(default_factory=dict)
     """The versions of the other programs that the workloads ran."""
+    is_interrupted: bool = False
+
+    @property
+    def rusd_failures(self) -> list[str]:
+        """The names of the rows in which rusd failed."""
+        return [name for name, servers in self.failures.items() if "rusd" in servers]
 
     def discard(self, names: Set[str]) -> None:
-        """Removes the results of the named rows, and the notes that concern only them."""
-
-        def is_kept(note: str) -> bool:
-            return not set(note.partition(" of ")[0].split(", ")) <= names
-
-        for name in names:
-            self.rounds.pop(name, None)
-            self.work.pop(name, None)
-        self.failures = list(filter(is_kept, self.failures))
-        self.generator_bound = set(filter(is_kept, self.generator_bound))
-        self.others = {label: share for label, share in self.others.items() if is_kept(label)}
+        """Removes everything that was recorded for the named rows."""
+        for by_row in (self.rounds, self.work, self.failures, self.generator_bound, self.others):
+            for name in names:
+                by_row.pop(name, None)
 
     def add(self, name: str, subject: str, value: float) -> None:
         self.rounds.setdefault(name, {}).setdefault(subject, []).append(value)
@@ -79,9 +78,11 @@ class BenchmarkResults:
             (min(each[0] for each in rounds), min(each[1] for each in rounds)) if rounds else None
         )
 
-    def record_interference(self, label: str, share: float) -> None:
-        """Records the CPU share that unrelated processes used during one round."""
-        self.others[label] = max(share, self.others.get(label, 0.0))
+    def record_interference(self, names: Sequence[str], subject: str, share: float) -> None:
+        """Records the CPU share that unrelated processes used during one round of these rows."""
+        for name in names:
+            shares = self.others.setdefault(name, {})
+            shares[subject] = max(share, shares.get(subject, 0.0))
 
     def combined(self, row: BenchmarkRow, subject: str) -> float | None:
         """Returns the row's result combined over all rounds, or None if it was not measured."""
@@ -96,8 +97,8 @@ class SectionRun:
     day: str
     machine: list[tuple[str, str]]
     figures: BenchmarkResults
-    updates: list[str] = field(default_factory=list)
-    """One sentence for each later run that replaced some rows."""
+    updates: dict[str, str] = field(default_factory=dict)
+    """The origin of each row that a later run replaced."""
 
     @property
     def origin(self) -> str:
@@ -111,7 +112,6 @@ class SectionRun:
     def from_json(cls, document: dict[str, Any]) -> "SectionRun":
         """Parses a run that `save_runs` wrote."""
         results = BenchmarkResults(**document["figures"])
-        results.generator_bound = set(results.generator_bound)
         return cls(document["day"], list(document["machine"].items()), results, document["updates"])
 
 
@@ -125,6 +125,4 @@ def load_runs(file: Path) -> dict[str, SectionRun]:
 def save_runs(file: Path, runs: Mapping[str, SectionRun]) -> None:
     """Writes the latest run of each section as JSON."""
     document = {name: asdict(run) | {"machine": dict(run.machine)} for name, run in runs.items()}
-    file.write_text(
-        json.dumps(document, indent=1, default=sorted) + "\n"
-    )  # sets are written as sorted lists
+    file.write_text(json.dumps(document, indent=1) + "\n")

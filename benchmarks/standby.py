@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from contextlib import closing
 
 from benchmarks import requests
+from benchmarks.load import LoadError
 from benchmarks.machine import threads
 from benchmarks.testbed import (
     STREAMS,
@@ -26,6 +27,10 @@ _ROWS = tuple(
 )
 
 
+class StandbyError(Exception):
+    """The standby failed. That is rusd's failure, even if the source is etcd."""
+
+
 def _cpu_seconds(member: Member) -> float:
     return sum(seconds for _, _, seconds in threads(member.pid))
 
@@ -45,6 +50,16 @@ def _time_to_catch_up(source: Member, standby: Member) -> float:
 
 
 def _measure(testbed: BenchmarkTestbed) -> Mapping[str, float]:
+    try:
+        return _measure_with_standby(testbed)
+    except Exception as error:
+        has_source_failed = isinstance(error, LoadError) or not testbed.member.is_running
+        if has_source_failed:
+            raise
+        raise StandbyError(f"the standby failed: {error}") from error
+
+
+def _measure_with_standby(testbed: BenchmarkTestbed) -> Mapping[str, float]:
     source = testbed.member
     to_us_per_put = 1e6 / testbed.sizes.keys
     flags = (*source.flags, f"--standby-of={source.client_url}")

@@ -1,7 +1,9 @@
 """Tests the benchmark harness: it counts only successful requests, and measures every row."""
 
+import os
 import re
 import shutil
+import subprocess
 import zlib
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -11,17 +13,19 @@ from pathlib import Path
 import pytest
 
 from benchmarks import __main__ as bench
-from benchmarks import isolation, requests, shapes
+from benchmarks import archive, isolation, requests, shapes, standby
 from benchmarks.__main__ import GROUPS
 from benchmarks.dataset import COUNT_ALL, DataSet
 from benchmarks.etcd_tool import parse_rate
 from benchmarks.goals import ROWS, ROWS_BY_NAME, AbsoluteGoal, BenchmarkRow, RatioGoal
 from benchmarks.load import LoadError, LoadGenerators
-from benchmarks.report import page, write_documentation
+from benchmarks.report import write_documentation
+from benchmarks.request_costs import Cost, ShapesRun
 from benchmarks.results import SECTIONS, BenchmarkResults, SectionRun, load_runs, save_runs
-from benchmarks.testbed import SHORT, BenchmarkTestbed, WorkloadGroup, call, single_row
+from benchmarks.testbed import SHORT, BenchmarkTestbed, WorkloadGroup, call, no_data, single_row
 from rusd.pb import rpc_pb2 as rpc
-from tests.support.members import Member
+from rusd.testing import NotReadyError
+from tests.support.members import Member, rusd_command
 
 ROOT = Path(__file__).parents[2]
 GENERATED = (
@@ -29,7 +33,12 @@ GENERATED = (
     "docs/benchmarks.md",
     "docs/pictures/benchmarks.svg",
     "docs/operations/hardware.md",
+    "docs/request-costs.md",
 )
+MACHINE = {
+    **dict.fromkeys(("processor", "memory", "rusd", "etcd", "commit"), "abc"),
+    "disk": "ext4, 1,000 fdatasync a second",
+}
 
 
 def test_every_row_is_measured_by_exactly_one_workload() -> None:
@@ -71,19 +80,10 @@ def test_goal_is_met_only_on_the_better_side_of_its_threshold(
     assert row.meets_goal(etcd, rusd) is met
 
 
-def test_each_section_of_the_page_names_its_own_etcd_version() -> None:
-    runs = {
-        section: SectionRun("2026-12-26", [("etcd", f"3.{number}.0")], BenchmarkResults())
-        for number, section in enumerate(SECTIONS)
-    }
-    versions = re.findall(r"^## .*\n\nMeasured against etcd (\S+)", page(runs), re.MULTILINE)
-    assert versions == ["3.0.0", "3.1.0", "3.2.0", "3.3.0", "3.3.0", "3.4.0", "3.5.0"]
-
-
 @pytest.fixture
 def checkout(tmp_path: Path) -> Path:
     """A copy of the recorded results, and of the files that are generated from them."""
-    for name in (*GENERATED, "docs/benchmarks.json"):
+    for name in (*GENERATED, "docs/benchmarks.json", "docs/request-costs.json"):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         shutil.copy(ROOT / name, tmp_path / name)
     return tmp_path
@@ -96,58 +96,201 @@ def test_published_page_and_chart_match_the_recorded_results(checkout: Path) -> 
         assert (checkout / name).read_text() == (ROOT / name).read_text()
 
 
-def test_pages_lead_with_production_and_show_where_etcd_is_ahead(checkout: Path) -> None:
-    results = BenchmarkResults()
-    for row in ROWS:
-        results.rounds[row.name] = {"etcd": [7.0], "rusd": [7.0]}
-    results.rounds["1m-restore"]["rusd"] = [14.0]
-    del results.rounds["sizing-10m-restore"]
-    machine = [(name, "abc") for name in ("processor", "memory", "disk", "rusd", "commit")]
-    run = SectionRun("2030-01-02", machine, results)
-    save_runs(checkout / "docs/benchmarks.json", dict.fromkeys(SECTIONS, run))
+def _tied_runs() -> dict[str, SectionRun]:
+    """Returns a run of each section, in which both servers have the same results."""
+    return {
+        section: SectionRun(
+            "2030-01-02",
+            list((MACHINE | {"etcd": f"3.{number}.0"}).items()),
+            BenchmarkResults({row.name: {"etcd": [7.0], "rusd": [7.0]} for row in rows}),
+        )
+        for number, (section, rows) in enumerate(SECTIONS.items())
+    }
+
+
+def _render(checkout: Path, runs: dict[str, SectionRun], page: str) -> str:
+    save_runs(checkout / "docs/benchmarks.json", runs)
     write_documentation(checkout)
-    *comparisons, sizing = ((checkout / name).read_text() for name in GENERATED)
+    return (checkout / page).read_text()
+
+
+def test_each_section_of_the_page_names_its_own_etcd_version(checkout: Path) -> None:
+    page = _render(checkout, _tied_runs(), "docs/benchmarks.md")
+    versions = re.findall(r"^Measured against etcd (\S+)", page, re.MULTILINE)
+    assert versions == ["3.0.0", "3.1.0", "3.2.0", "3.3.0", "3.3.0", "3.4.0", "3.5.0"]
+
+
+def test_pages_show_where_etcd_is_ahead_and_what_was_not_measured(checkout: Path) -> None:
+    runs = _tied_runs()
+    runs["production"].figures.rounds["1m-restore"]["rusd"] = [14.0]
+    del runs["sizing"].figures.rounds["sizing-10m-restore"]
+    *comparisons, sizing, _ = (_render(checkout, runs, name) for name in GENERATED)
     for text in comparisons:
         assert "2030-01-02 at commit abc" in text
-        assert text.index("2 ms round trip") < text.index("Put, 64 connections")
-        assert "14.0 s" in text.partition("Where etcd is")[2]
+        assert "14.0 s" in text
     assert "| 10,000,000 | 20 GB | 7.00 MB | 7.00 GB | 7.00 s | 7.00 s | 7.00 s | - |" in sizing
 
 
-def test_summary_shows_the_two_worst_rows_even_if_one_is_a_highlight() -> None:
-    results = BenchmarkResults({row.name: {"etcd": [7.0], "rusd": [7.0]} for row in ROWS})
-    results.rounds["1m-restore"]["rusd"] = [70.0]
-    results.rounds["10m-get"]["rusd"] = [3.5]
-    run = SectionRun("2030-01-02", [("processor", "2 cores")], results)
-    worst = page({"production": run}).partition("furthest ahead")[2].partition("\n\n")[0]
-    assert re.findall(r"(\S+) \|$", worst, re.MULTILINE)[1:] == ["0.10", "0.50"]
+@pytest.mark.parametrize("worst", ["failover", "catch-up"])
+def test_readme_shows_the_worst_row_in_operation_once(worst: str, checkout: Path) -> None:
+    runs = _tied_runs()
+    runs["members"].figures.rounds[worst]["rusd"] = [70.0]
+    runs["members"].figures.rounds["ctl-put"]["rusd"] = [700.0]
+    costs = [Cost("Put", "fresh", 1, 1.0, ratio, is_equal=True) for ratio in (0.5, 1.5, 3.0)]
+    shapes_run = ShapesRun.from_costs("2030-01-03", MACHINE, [30_000], costs)
+    shapes_run.save(checkout / "docs/request-costs.json")
+    readme = _render(checkout, runs, "README.md")
+    (line,) = (each for each in readme.splitlines() if "| 70.0 s |" in each)
+    assert "worst" in line
+    assert "etcd is ahead in 2 of" in readme
+    assert "in 2 of 3 measurements" in readme
+    assert "2030-01-03 at commit abc, in a **partial run** without 30,000 keys" in readme
+
+
+def test_readme_labels_rows_from_other_runs_and_from_partial_ones(checkout: Path) -> None:
+    runs = _tied_runs()
+    runs["members"].updates["failover"] = "Measured at commit def"
+    runs["replicas"].figures.is_interrupted = True
+    runs["production"].figures.failures["rtt2-put"] = {"rusd": ["exited"]}
+    readme = _render(checkout, runs, "README.md")
+    block = readme.partition("<!-- bench highlights -->")[2].partition("<!-- /bench -->")[0]
+    footnotes = dict(re.findall(r"^(\d+)\. (.*)", block, re.MULTILINE))
+    notes = {
+        first_word: " ".join(footnotes[number] for number in numbers.split(","))
+        for first_word, numbers in re.findall(r"^\| (\w+).*<sup>\[(.*)\]", block, re.MULTILINE)
+    }
+    assert notes["Failover"] == "Measured at commit def, in a later run."
+    assert "etcd 3.4.0" in notes["Watch"]
+    assert "interrupted" in notes["Watch"]
+    assert "Writes" not in notes
+    assert "7.00 ms, but **failed** in a round" in block
+    assert "rusd failed 1 of the workloads" in block
 
 
 def test_published_page_gives_a_cause_wherever_etcd_is_ahead() -> None:
-    """If this fails, add the row to `MISSED_GOAL_NOTES`."""
+    """If this fails, add the row to `DEFICIT_CAUSES`."""
     _, table = (ROOT / "docs/benchmarks.md").read_text().split("\n## Where etcd is ahead\n")
     assert "No analysis" not in table
 
 
-@pytest.mark.usefixtures("etcd37_command")
-def test_update_replaces_only_its_rows_and_says_so(
-    checkout: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.fixture
+def results_file(
+    checkout: Path, etcd37_command: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
+) -> Path:
+    """Makes the benchmark use small sizes, and record its results in `checkout`."""
     file = checkout / "docs/benchmarks.json"
-    rounds = {name: {"rusd": [1.0]} for name in ("quota-100", "quota-3000")}
-    results = BenchmarkResults(rounds, ["quota-100 of etcd: exited", "quota-3000 of etcd: exited"])
-    save_runs(file, {"production": SectionRun("2000-01-02", [("processor", "2 cores")], results)})
     monkeypatch.setattr(bench, "_ROOT", checkout)
     monkeypatch.setattr(bench, "_RESULTS_FILE", file)
+    monkeypatch.setattr(bench, "_etcd_command", lambda: etcd37_command)
     monkeypatch.setattr(bench, "Sizes", lambda: SHORT)
     monkeypatch.setattr(bench, "filesystem", lambda _: "ext4")
-    (checkout / "tests").symlink_to(ROOT / "tests")
-    bench.main(["--only=quota-3000", "--update"])
-    updated = load_runs(file)["production"].figures
-    assert updated.failures == ["quota-100 of etcd: exited"]
+    return file
+
+
+def test_update_replaces_only_its_rows_and_says_so(results_file: Path) -> None:
+    rounds = {name: {"rusd": [1.0]} for name in ("quota-100", "quota-3000")}
+    results = BenchmarkResults(rounds, {name: {"etcd": ["exited"]} for name in rounds})
+    run = SectionRun("2000-01-02", list(MACHINE.items()), results)
+    save_runs(results_file, {"production": run})
+    assert bench.main(["--only=quota-3000", "--update"]) == 0
+    updated = load_runs(results_file)["production"].figures
+    assert updated.failures == {"quota-100": {"etcd": ["exited"]}}
     assert updated.rounds["quota-100"] == {"rusd": [1.0]}
     assert [keys > 500 for (keys,) in updated.rounds["quota-3000"].values()] == [True, True]
-    assert "in a later run: quota-3000." in (checkout / "docs/benchmarks.md").read_text()
+    page = results_file.with_suffix(".md").read_text()
+    assert "100 bytes in a 128 MiB quota<sup>[1]</sup> | **failed** |" in page
+    assert "3,000 bytes in a 128 MiB quota<sup>[2" in page
+    assert re.search(r"\n2\. Measured .*, in a later run\.", page)
+
+
+@pytest.mark.usefixtures("etcd37_command")
+@pytest.mark.parametrize("section", SECTIONS)
+@pytest.mark.parametrize(("failing", "status"), [("etcd", 0), ("rusd", 1)])
+def test_section_fails_only_if_rusd_fails_and_its_row_says_which_did(
+    section: str,
+    failing: str,
+    status: int,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    def measure(testbed: BenchmarkTestbed) -> float:
+        if testbed.is_etcd == (failing == "etcd"):
+            testbed.member.kill()
+        return len(testbed.member.get("/health"))
+
+    group = WorkloadGroup("test", no_data, (single_row(SECTIONS[section][0].name, measure),))
+    monkeypatch.setattr(bench, "GROUPS", (group,))
+    assert bench.main(["--short", f"--only={section}"]) == status
+    headings, cells = (line.split("|") for line in capsys.readouterr().out.splitlines()[:2])
+    columns = zip(headings, cells, strict=True)
+    assert [heading.strip() for heading, cell in columns if "failed" in cell] == [failing]
+
+
+@pytest.mark.usefixtures("etcd37_command")
+@pytest.mark.parametrize(("failing", "status"), [("source", 0), ("standby", 1)])
+def test_failure_of_etcds_standby_counts_as_rusds(
+    failing: str, status: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    if failing == "source":
+        monkeypatch.setattr(requests, "put", lambda _: b"\0\0\0\0\1x")
+    else:
+        monkeypatch.setattr(standby, "rusd_command", lambda: ("false",))
+    assert bench.main(["--short", "--etcd-only", "--only=standby-1-put"]) == status
+    assert "**failed**" in capsys.readouterr().out
+
+
+def _write_script(path: Path, text: str) -> None:
+    path.parent.mkdir(exist_ok=True)
+    path.write_text(f"#!/bin/sh\n{text}\n")
+    path.chmod(0o755)
+
+
+@pytest.fixture
+def broken_etcd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Gives the benchmark's other modules an etcd and an etcdutl that only know --version."""
+    _write_script(tmp_path / "tests/fetch-etcd", f"echo {tmp_path}")
+    for name in ("etcd", "etcdutl"):
+        _write_script(tmp_path / name, 'test "$1" = --version')
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    for module in (isolation, shapes):
+        monkeypatch.setattr(module, "_ROOT", tmp_path)
+
+
+@pytest.mark.usefixtures("broken_etcd")
+def test_isolation_fails_only_if_rusd_fails(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(isolation, "_abuses", lambda: {"none": isolation.Abuse("none", ())})
+    assert isolation.main(["--seconds=0.9"]) == 0
+    assert "| none | etcd | - | - | failed to run |" in capsys.readouterr().out
+    monkeypatch.setattr(isolation, "rusd_command", lambda: ("false",))
+    assert isolation.main(["--seconds=0.9"]) == 1
+
+
+@pytest.mark.usefixtures("broken_etcd")
+def test_shapes_fail_only_if_rusd_fails(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert shapes.main(["--sizes=100", "--only=Put"]) == 0
+    report = capsys.readouterr().out
+    assert re.search(r"\| Put \| fresh .*etcd failed", report)
+    assert "3 comparisons after etcd failed" in report
+    monkeypatch.setattr(shapes, "rusd_command", lambda: ("false",))
+    with pytest.raises(NotReadyError):
+        shapes.main(["--sizes=100", "--only=Put"])
+
+
+@pytest.mark.usefixtures("broken_etcd")
+def test_archive_restore_fails_only_if_rusd_fails(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    archive.measure_restore(tmp_path, 100, 100)
+    assert "etcdutl snapshot restore   failed" in capsys.readouterr().out
+    broken = tmp_path / "broken/rusd"
+    _write_script(broken, f'test "$1" != archive && exec {rusd_command()[0]} "$@"')
+    monkeypatch.setattr(archive, "rusd_command", lambda: (str(broken),))
+    with pytest.raises(subprocess.CalledProcessError, match="'archive', 'restore'"):
+        archive.measure_restore(broken.parent, 100, 100)
 
 
 def test_errors_in_the_report_of_etcds_tool_fail_the_measurement() -> None:
@@ -239,10 +382,10 @@ def test_failed_workload_is_reported_and_later_rows_are_measured(
     results = BenchmarkResults()
     fresh = partial(bench.fresh_testbed, group, subject_command, generators, SHORT)
     bench.measure_group(group, "rusd", fresh, names, results)
-    assert results.failures == [
-        "put-1 of rusd: a bug in the benchmark",
-        "put-64 of rusd: the member exited",
-    ]
+    assert results.failures == {
+        "put-1": {"rusd": ["a bug in the benchmark"]},
+        "put-64": {"rusd": ["the member exited"]},
+    }
     first, second = (testbed.port for testbed in prepared)
     rounds = {name: values["rusd"] for name, values in results.rounds.items()}
     assert rounds == {"put-8": [first], "range-8": [second], "range-64": [second]}
@@ -264,6 +407,9 @@ def test_isolation_results_replace_the_earlier_ones(tmp_path: Path) -> None:
 def test_shapes_are_compared_with_etcd_on_each_data_set(etcd37_command: tuple[str, ...]) -> None:
     costs = list(shapes.measure(etcd37_command, 100, "Range queue/ first created, *"))
     assert len(costs) == 9
-    assert all(cost.is_equal and cost.ratio > 0 for cost in costs)
-    worst = replace(costs[0], shape="worst", rusd_s=1000 * costs[0].etcd_s)
-    assert shapes.report([*costs, worst]).splitlines()[4].startswith("| worst | fresh | 1000.0 (")
+    assert all(cost.is_equal and cost.ratio for cost in costs)
+    worst = replace(costs[0], shape="worst", rusd_ms=1.0, ratio=1000.0)
+    different = replace(costs[0], ratio=0.5, is_equal=False)
+    report = ShapesRun.from_costs("2030-01-02", MACHINE, [], [*costs, worst, different]).report()
+    assert report.splitlines()[4] == "| worst | fresh | 100 | 1.0 ms | 1000.0 |"
+    assert "**responses differ**" in report
