@@ -1,7 +1,7 @@
 """Sends calls to the members of a cluster, with deadlines, failover and authentication.
 
 `pool` chooses the member, and `attempts` has the rules for retries. See
-docs/decisions/0065-python-client.md and 0082-client-environments.md.
+docs/decisions/0065-python-client.md.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""Detects a diverged state machine by comparing summaries with the other members (decision 0098).
+"""Detects a diverged state machine by comparing summaries with the other members (decision 0018).
 
 Each member judges only itself. If a quorum of voters agrees on another summary for the same applied
 index, the member stops as it does for any corruption, and is replaced. Any other difference is only

@@ -572,7 +572,7 @@ def _join_to_complete_quorum(
     that, and would have one with it. Otherwise returns None. `listing` is a peer that lists it.
 
     If the member did run and has lost its disk, only an unreachable voter knows. That voter keeps
-    its data, and reports the conflict when it returns (decision 0081).
+    its data, and reports the conflict when it returns (decision 0051).
     """
     slot = listing.listed_local_member
     if slot is None or slot.isLearner or not _is_unstarted_configured_member(slot):

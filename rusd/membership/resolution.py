@@ -1,4 +1,4 @@
-"""Makes the decision of `rusd conflict resolve` durable, and replicates it (decision 0081).
+"""Makes the decision of `rusd conflict resolve` durable, and replicates it (decision 0036).
 
 1. The chosen member writes the file `member/RESOLUTION` before it responds to the command. It may
    be stopped or have no quorum, so the log cannot come first.

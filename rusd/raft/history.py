@@ -10,7 +10,7 @@ Only one leader appends to an epoch, and a follower accepts its entries only aft
 predecessor.
 
 The table of epochs is part of the replicated state and is never truncated. Kafka's leader epoch
-cache and PostgreSQL's timeline history serve the same purpose. See decision 0062.
+cache and PostgreSQL's timeline history serve the same purpose. See decision 0036.
 """
 
 from collections.abc import Iterable

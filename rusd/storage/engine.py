@@ -87,7 +87,7 @@ _BOTTOMMOST_COMPACTION_DELAY_S: Final = 24 * 3600
 
 When a snapshot is released, RocksDB rewrites those files in case they have rows that only the
 snapshot could see. Without a delay, a startup or a scan caused all new data to be written twice.
-Within a day, compactions remove most of it (decision 0059).
+Within a day, compactions remove most of it (decision 0032).
 """
 SMALL_DATABASE_BYTES: Final = 64 * _MIB
 """The size below which a database counts as small.
@@ -303,7 +303,7 @@ class Engine:
         """Returns the database size in etcd's sense, in bytes: that of the events and the state.
 
         The other tables are indexes of the events, which etcd keeps in memory and outside its quota
-        (decision 0090). `disk_size` includes them.
+        (decision 0004). `disk_size` includes them.
         """
         return self._size_with_memtables("rocksdb.total-sst-files-size")
 

@@ -1,4 +1,4 @@
-"""Continuous backups to an object store, and point-in-time recovery from them (decision 0063).
+"""Continuous backups to an object store, and point-in-time recovery from them (decision 0053).
 
 An archive contains *timelines*. A timeline is one cluster history: a hash chain of *segments* with
 the changes between two log positions, and *base backups* from which they are replayed.

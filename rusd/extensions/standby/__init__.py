@@ -23,5 +23,5 @@ Invariant: the two clusters never both accept writes as the primary, unless an o
 One side stops accepting writes, durably, before the other commits that it starts (decision 0068).
 
 The source is a production cluster: a `CircuitBreaker` guards each expensive request to it, and
-bulk work happens while no client waits (decision 0079).
+bulk work happens while no client waits.
 """

@@ -2,7 +2,7 @@
 
 A fenced etcd still renews leases. `RenewalDetector` finds such clients before a promotion, but a
 lease whose first renewal is yet to come looks like one that is never renewed. So safety rests on
-`hold_inherited_leases` (decision 0093). A fenced rusd renews nothing, and needs neither.
+`hold_inherited_leases` (decision 0068). A fenced rusd renews nothing, and needs neither.
 """
 
 import asyncio

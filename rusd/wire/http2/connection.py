@@ -268,7 +268,7 @@ class Http2Connection:
                     call = open_calls[stream_id] = OpenCall(route, HEADERS_RECEIVED)
                     free_streams -= 1
                     calls.last_route = route
-                    head = route[0]  # by position, which is faster (decision 0055)
+                    head = route[0]  # by position, which is faster (decision 0006)
                     if (timeout_s := head[2]) is not None:
                         calls.set_deadline(self._last_received_at + timeout_s, call)
                 else:
