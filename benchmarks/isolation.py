@@ -295,7 +295,7 @@ def publish(docs: Path, outcomes: Mapping[str, Mapping[str, Outcome]], condition
     met = sum(each["rusd"].p99_ms <= _GOAL_MS for each in outcomes.values())
     lines = [
         f"\n![{heading}](../pictures/overload.svg)\n",
-        f"rusd meets its goal of {_GOAL_MS} ms in {met} of {len(outcomes)} cases. {conditions}.\n",
+        f"rusd's p99 is within {_GOAL_MS} ms in {met} of {len(outcomes)} cases. {conditions}.\n",
         "| in flight | server | p99 | peak memory | harm | abuser: served / rejected / closed |",
         "| --- | --- | --- | --- | --- | --- |",
         *(_row(title, *each) for title in outcomes for each in outcomes[title].items()),

@@ -204,7 +204,7 @@ metrics:
     # The labels by which Grafana's sidecar finds it.
     labels: {grafana_dashboard: "1"}
 
-# A member needs 100 MB, and 430 MB for each million keys. A CPU limit would delay its heartbeats.
+# A member needs 512 MiB, plus 430 MB for each million keys. A CPU limit would delay its heartbeats.
 # Any value replaces the whole default, {requests: {cpu: 250m, memory: 512Mi}, limits: {memory: 2Gi}}.
 resources: {}
 
