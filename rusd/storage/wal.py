@@ -211,7 +211,8 @@ class Wal:
 
         Do not append to the WAL while iterating. Raises CorruptWalError and OSError.
         """
-        spans = self._spans
+        # A crash in a truncation can leave a new segment without entries, which ends the log early.
+        spans = [span for span in self._spans if span.first_index <= self.last_index]
         for position, span in enumerate(spans):
             is_last = position == len(spans) - 1
             last = self.last_index if is_last else spans[position + 1].first_index - 1

@@ -506,3 +506,17 @@ def test_entry_that_ends_in_zeros_survives_as_a_hole_in_a_sparse_copy(tmp_path: 
     os.truncate(path, size)
     with closing(Wal(tmp_path)) as log:
         assert (list(log.entries(0)), log.torn_tail) == ([entry], None)
+
+
+def test_entries_end_at_the_last_index_after_a_crash_in_a_truncation(tmp_path: Path) -> None:
+    """The crash comes between the creation of a segment and its first entries."""
+    entries = [Entry(1, index, b"x" * 1500) for index in range(1, 6)]
+    write_wal(*([entry] for entry in entries), directory=tmp_path)
+    with (
+        closing(Wal(tmp_path, lambda *_: raise_io_error(0))) as log,
+        pytest.raises(OSError, match="Input/output error"),
+    ):
+        log.append([Entry(2, 2, b"of a new leader")])
+    with closing(Wal(tmp_path)) as log:
+        assert log.last_index == 1
+        assert read_entries(log) == entries[:1]
