@@ -22,7 +22,7 @@ from rusd.runtime.files import exists, list_directory
 from rusd.runtime.log import Logger
 from rusd.storage.datadir import lock_directory, make_directory, sync_directory, wal_directory
 from rusd.storage.format_version import EtcdDataError, has_rusd_data, set_format
-from rusd.storage.quarantine import IDENTITY_FILE, clear_divergence
+from rusd.storage.quarantine import IDENTITY_FILE, clear_corruption_mark, clear_divergence
 from rusd.storage.wal import read_intact_frames
 from rusd.storage.wal_dir import WAL_ID_FILE, is_foreign_wal, last_wal_directory
 
@@ -93,6 +93,7 @@ def _convert_locked(data: Path, wal: Path, log: Logger) -> None:
             ):
                 path.unlink()  # left by a conversion that crashed or was undone
             clear_divergence(data)
+            clear_corruption_mark(data)
             metadata = populate_member_dir(
                 data / "member", wal, backup, identity, RevisionBump(), lambda _: None
             )

@@ -74,7 +74,7 @@ def read_corruption_mark(data_dir: Path) -> str | None:
 
 
 def clear_corruption_mark(data_dir: Path) -> None:
-    """Undoes `mark_corrupt`, because an operator has chosen to keep the data."""
+    """Undoes `mark_corrupt`, because an operator has chosen to keep or to replace the data."""
     (data_dir / _CORRUPT_FILE).unlink(missing_ok=True)
 
 

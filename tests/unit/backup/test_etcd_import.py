@@ -24,7 +24,7 @@ from rusd.runtime import syscalls
 from rusd.runtime.log import Logger
 from rusd.storage.engine import Engine
 from rusd.storage.format_version import EtcdDataError, is_etcd_data_dir
-from rusd.storage.quarantine import write_divergence
+from rusd.storage.quarantine import mark_corrupt, write_divergence
 from rusd.testing import NotReadyError
 from tests.support.backup.files import (
     apply_random_requests,
@@ -274,3 +274,17 @@ async def test_emptied_copy_of_etcds_data_is_not_taken_for_an_interrupted_conver
     with pytest.raises(OSError, match="has both etcd's"):
         convert_etcd_data_dir(data, "", SILENT_LOGGER)
     assert file_contents(data) == before
+
+
+async def test_conversion_does_not_inherit_the_corruption_of_an_undone_one(
+    etcdutl_data_dir: Path,
+) -> None:
+    data = etcdutl_data_dir
+    member = data / "member"
+    convert_etcd_data_dir(data, "", SILENT_LOGGER)
+    mark_corrupt(data, "a quorum contradicts this member's data")
+    (member / "FORMAT").unlink()
+    (member / "snap.etcd").rename(member / "snap")
+    convert_etcd_data_dir(data, "", SILENT_LOGGER)
+    async with running(data) as converted:
+        assert converted.keyspace.is_live(b"k")
