@@ -323,6 +323,7 @@ class Applier:
         """
         self.keyspace.swap_state(keyspace)
         self.lessor.replace_with(lessor)
+        self.current_identity = None  # the snapshot may have interrupted an entry
         self.auth_applier.tokens.clear()
         self.revision_authors.reload()
         self._reload()

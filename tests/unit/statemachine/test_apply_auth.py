@@ -21,8 +21,10 @@ from rusd.pb.rpc_pb2 import (
     AuthUserChangePasswordRequest,
     AuthUserDeleteRequest,
     AuthUserRevokeRoleRequest,
+    PutRequest,
+    TxnRequest,
 )
-from rusd.statemachine.entry import RequestKind
+from rusd.statemachine.entry import EntryRequest, RequestKind, encode, encode_identity
 from rusd.wire.grpc import Status
 from tests.support.inprocess_cluster import Trio
 from tests.support.inprocess_member import ResponseRecorder, RunningMember, running
@@ -131,3 +133,23 @@ async def test_lagging_member_does_not_reject_token_from_unapplied_entry(trio: T
     trio.heal()
     await trio.wait_until_synced()
     assert tokens.resolve(token).user == "both"
+
+
+async def test_user_of_an_interrupted_entry_does_not_outlast_a_snapshot(tmp_path: Path) -> None:
+    """An entry names no user if its proposer had yet to learn that auth is enabled."""
+    async with running(tmp_path / "a") as sender, running(tmp_path / "b") as member:
+        for each in (sender, member):
+            await AuthUsers(each).set_up()
+            await each.proposer.wait_idle()
+        applier = member.applier
+        term, index, _ = member.keyspace.consistent_index
+        large = TxnRequest(success=[{"request_range": {"key": b"a", "revision": 1}}])
+        requests = [
+            EntryRequest(RequestKind.IDENTITY, encode_identity(AuthUsers(member).identity("root"))),
+            EntryRequest(RequestKind.TXN, large.SerializeToString()),
+        ]
+        next(applier.apply(applier.decode_entry(term, index + 1, encode(requests, 0, 0))))
+        applier.restore_snapshot(sender.keyspace, sender.lessor)
+        anonymous = EntryRequest(RequestKind.PUT, PutRequest(key=b"a").SerializeToString())
+        applier.replay(term, index + 1, encode([anonymous], 0, 0))
+        assert not member.keyspace.is_live(b"a")
