@@ -631,11 +631,17 @@ class Applier:
     def _delete_small_lease(self, lease: Lease, *, is_expiry: bool) -> WriteResult:
         keys = sorted(lease.keys)
         self._report_lease_deletion(lease, keys, is_expiry=is_expiry)
-        self.lessor.revoke(lease.id)
+        self._revoke(lease)
         for key in keys:
             self.keyspace.delete(key)
         self._store_lease(lease.id)
         return self.keyspace.end_txn(), b""
+
+    def _revoke(self, lease: Lease) -> None:
+        self.lessor.revoke(lease.id)
+        if lease.grant_index > self.keyspace.consistent_index.log_index:
+            # If this entry grants the ID again, cached checks cannot tell the two leases apart.
+            self.authorizer.clear_cache()
 
     def _report_lease_deletion(self, lease: Lease, keys: list[bytes], *, is_expiry: bool) -> None:
         for observe in self.on_lease_deletion:
@@ -649,7 +655,7 @@ class Applier:
                 self._report_lease_deletion(lease, keys, is_expiry=is_expiry)
                 yield None
         deletion = yield from self.keyspace.stage_delete(lease.keys)
-        self.lessor.revoke(lease.id)
+        self._revoke(lease)
         self.keyspace.bulk_delete(deletion)
         self._store_lease(lease.id)
         return self.keyspace.end_txn(), b""

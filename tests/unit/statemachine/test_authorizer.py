@@ -27,6 +27,7 @@ from rusd.pb.rpc_pb2 import (
     Compare,
     DeleteRangeRequest,
     LeaseGrantRequest,
+    LeaseRevokeRequest,
     PutRequest,
     RangeRequest,
     RequestOp,
@@ -422,3 +423,24 @@ def test_stale_token_has_same_permissions_as_in_etcd() -> None:
     for rejected in rejected_calls:
         with pytest.raises(AuthOldRevisionError):
             rejected()
+
+
+async def test_cached_check_does_not_cover_a_lease_granted_again_in_its_entry(
+    tmp_path: Path,
+) -> None:
+    """A member that has restarted since has no such check, so the members would diverge."""
+    grant = LeaseGrantRequest(ID=9, TTL=100)
+    revoke = LeaseRevokeRequest(ID=9)
+    async with member_with_users(tmp_path) as users:
+        await users.member.proposer.wait_idle()
+        for user, kind, request in (
+            ("both", RequestKind.LEASE_GRANT, grant),
+            ("both", RequestKind.PUT, PutRequest(key=b"a", lease=9)),
+            ("both", RequestKind.LEASE_REVOKE, revoke),
+            ("root", RequestKind.LEASE_GRANT, grant),
+            ("root", RequestKind.PUT, PutRequest(key=b"z", lease=9)),
+        ):
+            client = users.propose(users.identity(user), kind, request)
+        await client.wait_response()
+        response = await users.request("both", RequestKind.LEASE_REVOKE, revoke)
+        assert response == errors.PERMISSION_DENIED
