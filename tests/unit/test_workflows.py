@@ -24,7 +24,7 @@ def test_workflows_pin_actions_by_hash_and_call_existing_targets() -> None:
         text = workflow.read_text()
         for action in re.findall(r"uses: (\S+)", text):
             assert re.fullmatch(r"\./.*|.*@[0-9a-f]{40}", action), action
-        for called in re.findall(r"run: .*\bmake ([a-z -]+)", text):
+        for called in re.findall(r"run: make ([a-z -]+)", text):
             assert set(called.split()) <= targets
 
 

@@ -46,7 +46,7 @@ function drawBar() {
 			: worstLevel
 				? problems.length > 1
 					? `${problems.length} problems`
-					: (problems[0].summary ?? problems[0].text.replace(/(: .*|\.)$/, ''))
+					: problems[0].text.slice(0, -1)
 				: `Leader: ${memberName(cluster.leader)}`;
 	render(
 		statusBar,

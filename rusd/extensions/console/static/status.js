@@ -120,8 +120,8 @@ export const maxCommitIndex = () => Math.max(0, ...cluster.members.map(({ status
 export const isNearQuota = ({ size, quota }) => quota > 0 && size > 0.8 * quota;
 export const hasNoLeader = () => cluster.updatedAt > 0 && !cluster.failure && cluster.leader === '0';
 
-// Returns the problems, most severe first: [{level: 'bad' | 'warn', text, advice, action, summary}]. `action` names a
-// remedy that the Cluster page offers as a button. `summary` defaults to the text before its first colon.
+// Returns the problems, most severe first: [{level: 'bad' | 'warn', text, advice, action}]. `action` names a remedy
+// that the Cluster page offers as a button.
 export function listProblems() {
 	const { members, alarms, failure: error } = cluster;
 	if (error) {
@@ -213,7 +213,6 @@ export function listProblems() {
 		const affected = new Set(listed.filter((each) => each.message === message).map(({ member }) => member));
 		problems.push({
 			level: severity === 'warning' ? 'warn' : 'bad',
-			summary: `${[...affected].join(', ')}: ${message.replace(/[:;,] .*/, '')}`,
 			text: `${[...affected].join(', ')}: ${message.replaceAll('`', '')}.`,
 			advice: `${remedy.replaceAll('`', '')}.`,
 		});
@@ -238,7 +237,7 @@ export function listProblems() {
 		for (const error of status.errors.filter((text) => !/no leader|alarm:|standby has stopped/.test(text))) {
 			problems.push({
 				level: 'bad',
-				text: `${name} reports an error: ${error.replace(/^etcdserver: /, '')}.`,
+				text: `${name} reports: ${error.replace(/^etcdserver: /, '')}.`,
 				advice: 'See its log for details.',
 			});
 		}

@@ -255,21 +255,14 @@ export class Tree {
 	async loadCounts(rows) {
 		const groups = rows.filter((row) => !row.leaf && row.count === null);
 		if (!groups.length) return;
-		const pendingCount = this.fetchCounts(groups);
+		const pendingCount = countRanges(groups.map(({ name, end }) => [name || '\0', end])).catch(
+			() => [], // the user may lack permission for a part of the group
+		);
 		for (const group of groups) group.pendingCount = pendingCount;
-		await pendingCount;
-	}
-
-	async fetchCounts(groups) {
-		try {
-			(await countRanges(groups.map(({ name, end }) => [name || '\0', end]))).forEach(([number, revision], index) => {
-				Object.assign(groups[index], { count: number, countRevision: revision });
-			});
-			this.draw();
-		} catch {
-			/* the user may lack permission for a part of the group */
-		}
+		const counts = await pendingCount;
 		for (const group of groups) group.pendingCount = null;
+		counts.forEach(([count, countRevision], index) => Object.assign(groups[index], { count, countRevision }));
+		this.draw();
 	}
 
 	async toggle(row, open = !row.open) {
