@@ -104,6 +104,11 @@ class RevisionTimeIndex:
         if self._written_sample_count < len(self._revisions):
             self._write_samples()
 
+    @property
+    def current_until(self) -> int:
+        """The latest Unix time at which this member is known to have been current, or 0."""
+        return self._current_until[-1]
+
     def _sample_revision(self) -> None:
         revision = self._keyspace.revision
         if revision > self._revisions[-1]:

@@ -14,6 +14,7 @@ from rusd.api.http.health import startup_routes
 from rusd.api.http.router import HttpRouter, handle_version
 from rusd.api.http.routes import gateway_routes
 from rusd.api.interceptors import RejectedStreamHandler
+from rusd.auth.simple_tokens import DEFAULT_TOKEN_TTL_S
 from rusd.auth.token_provider import TokenProviderFactory
 from rusd.config import Config, ConfigError
 from rusd.maintenance.member_checks import check_ca_renewals, check_certificates
@@ -72,7 +73,9 @@ class Listeners:
         self._config = config
         self._tls = tls
         self._log = log
-        self._token_factory = tokens
+        replica = member.consensus.replica
+        self._tokens = tokens.create(member.storage.auth_store, lambda: replica.applied_index)
+        self._record_missed_logins()
         self._tracing = tracing
         self._fd_budget = FdBudget(log)
         self._services = services = Services(
@@ -112,6 +115,19 @@ class Listeners:
         """The HTTP paths of the client port, excluding those of the JSON gateway."""
         self._metrics_server = Server(
             (), HttpRouter(monitoring_routes).handle, _server_limits(config), server.log
+        )
+
+    def _record_missed_logins(self) -> None:
+        """Accepts the tokens that were issued while this member was down, as etcd does, but only
+        if that was too short a time for any of them to expire.
+        """
+        member = self._member
+        last_index = member.consensus.raw_node.last_index
+        down_since = member.jobs.revision_times.current_until
+        ttl_s = self._config.auth_token_ttl or DEFAULT_TOKEN_TTL_S
+        now = member.environment.time
+        member.storage.auth_applier.activate_tokens(
+            self._tokens, lambda index: index > last_index and 0 <= now() - down_since < ttl_s
         )
 
     def _metric_families(self) -> list[MetricFamily]:
@@ -185,15 +201,11 @@ class Listeners:
         await self._services.wait_until_ready()
 
     async def listen_for_clients(self, sockets: Mapping[ListenAddress, socket]) -> None:
-        """Creates the auth token provider and opens the client listeners. Raises OSError.
+        """Starts recording all logins, and opens the client listeners. Raises OSError.
 
         `sockets` has the listening sockets that were already bound during startup, by address.
         """
-        authority = self._member.storage.auth_applier
-        replica = self._member.consensus.replica
-        authority.activate_tokens(
-            self._token_factory.create(authority.store, lambda: replica.applied_index)
-        )
+        self._member.storage.auth_applier.activate_tokens(self._tokens)
         for address, protocols in _client_addresses(self._config):
             await _serve_at(
                 address, self._client_server, self._tls, protocols, self._fd_budget.clients, sockets

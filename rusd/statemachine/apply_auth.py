@@ -43,6 +43,7 @@ class AuthApplier:
         self.store = store
         self.tokens: TokenProvider = NoTokens()
         """The token provider. It accepts no token until `activate_tokens` is called."""
+        self._is_recent_login: Callable[[int], bool] | None = None
         self._keyspace = keyspace
         self.handlers: dict[int, Callable[[Any], WriteResult]] = {
             RequestKind.AUTH_ENABLE: self._enable,
@@ -59,13 +60,16 @@ class AuthApplier:
             RequestKind.ROLE_REVOKE_PERMISSION: self._role_revoke_permission,
         }
 
-    def activate_tokens(self, tokens: TokenProvider) -> None:
+    def activate_tokens(
+        self, tokens: TokenProvider, is_recent: Callable[[int], bool] | None = None
+    ) -> None:
         """Starts recording logins in `tokens`.
 
-        Call it when the member has applied the committed log and starts to serve. Logins that are
-        replayed before that must not be recorded, or an expired token would become valid again.
+        Until the member has applied the committed log, `is_recent` must select them by their log
+        index, or an expired token would become valid again.
         """
         self.tokens = tokens
+        self._is_recent_login = is_recent
 
     def replace(
         self, revision: int, users: Iterable[User], roles: Iterable[Role], *, enabled: bool
@@ -100,7 +104,8 @@ class AuthApplier:
         if user is None or sha256(user.password).digest() != login.password_hash_digest:
             raise AuthFailedError
         index = self._keyspace.consistent_index.log_index + 1
-        self.tokens.add(login, index)
+        if self._is_recent_login is None or self._is_recent_login(index):
+            self.tokens.add(login, index)
         response = rpc.AuthenticateResponse(token=f".{index}")
         return self._keyspace.revision, response.SerializeToString()
 

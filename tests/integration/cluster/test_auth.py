@@ -3,15 +3,17 @@ them.
 """
 
 import subprocess
+import time
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
 import pytest
 
+from rusd.auth.simple_tokens import secret_digest
 from rusd.pb import rpc_pb2 as rpc
 from tests.support.compat.client import CompatClient, Metadata
-from tests.support.members import running_cluster, running_member, rusd_command, wait_for
+from tests.support.members import Member, running_cluster, running_member, rusd_command, wait_for
 
 
 def test_token_is_valid_on_every_member_until_the_password_changes(tmp_path: Path) -> None:
@@ -44,6 +46,46 @@ def test_token_is_valid_on_every_member_until_the_password_changes(tmp_path: Pat
         wait_for(
             lambda: codes(ann_token) == {"UNAUTHENTICATED"}, 60, "all members reject the token"
         )
+
+
+@pytest.mark.parametrize(
+    ("ttl_s", "downtime_s", "code"), [(3600, 0, "OK"), (4, 4, "UNAUTHENTICATED")]
+)
+def test_restarted_member_accepts_a_missed_login_unless_it_may_have_expired(
+    tmp_path: Path, ttl_s: int, downtime_s: int, code: str
+) -> None:
+    (tmp_path / "password").write_text("secret")
+    flags = (
+        "--bcrypt-cost=4",
+        f"--root-password-file={tmp_path / 'password'}",
+        f"--auth-token-ttl={ttl_s}",
+    )
+    with running_cluster(rusd_command(), tmp_path, 3, flags) as cluster:
+        restarted = next(
+            each for each in cluster.members if b"_is_leader 0" in each.get("/metrics")
+        )
+        other = next(each for each in cluster.members if each is not restarted)
+        times = Path(restarted.data_dir, "member", "revision-times")
+        wait_for(times.exists, 60, "the member records that it is current")
+        replayed = _root_token(restarted)
+        digest = secret_digest(dict(replayed)["token"].partition(".")[0])
+        wal = min(restarted.data_dir.glob("member/wal/*.log"))
+        wait_for(lambda: digest in wal.read_bytes(), 60, "the login is in the WAL")
+        restarted.close()
+        missed = _root_token(other)
+        time.sleep(downtime_s)
+        restarted.start()
+        with restarted.channel() as channel:
+            read = partial(CompatClient(channel).call, "Range", rpc.RangeRequest(key=b"k"))
+            assert read(missed).code == code
+            assert read(replayed).code == "UNAUTHENTICATED"
+
+
+def _root_token(member: Member) -> Metadata:
+    with member.channel() as channel:
+        response, text = CompatClient(channel).login("root", "secret")
+    assert text, response
+    return (("token", text),)
 
 
 def test_members_that_start_together_serve_only_with_the_root_password(tmp_path: Path) -> None:
