@@ -6,12 +6,17 @@ import urllib.parse
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from rusd.runtime.resolver import LookupResult, look_up_host, parse_ip_address
 
 _MAX_SOCKET_PATH_BYTES: Final = 103
 """The longest Unix socket path that all supported systems allow."""
+
+
+class LookupFailedError(OSError):
+    """A name server has failed, so it is unknown whether two URLs are equal."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,14 +86,37 @@ def sort_urls(urls: Iterable[Url]) -> tuple[Url, ...]:
 def same_urls(first: Sequence[str], second: Sequence[str]) -> bool:
     """Returns whether two lists of peer URLs are equal after resolving their hosts.
 
-    It blocks for its lookups, except for slow ones that `look_up_hosts` has just finished.
+    It blocks for its lookups, except for slow ones that `look_up_hosts` has just finished. Raises
+    LookupFailedError.
     """
     if sorted(first) == sorted(second):
         return True
     try:
-        return not describe_url_mismatch([*map(parse_url, first)], [*map(parse_url, second)])
+        left = [parse_url(text) for text in first if text not in second]
+        right = [parse_url(text) for text in second if text not in first]
     except ValueError:
         return False
+    if sorted(url.port for url in left) != sorted(url.port for url in right):
+        return False
+    resolve = partial(_resolve_url, strict=True)
+    return sorted(map(resolve, left)) == sorted(map(resolve, right))
+
+
+def find_same_urls(urls: Sequence[str], candidates: Sequence[Sequence[str]]) -> int | None:
+    """Returns the index of a candidate with the `same_urls`, or None. Raises LookupFailedError
+    only if no candidate matches.
+    """
+    failure = ""
+    # An equal text comes first, because it needs no lookup.
+    for index, each in sorted(enumerate(candidates), key=lambda x: sorted(x[1]) != sorted(urls)):
+        try:
+            if same_urls(urls, each):
+                return index
+        except LookupFailedError as error:
+            failure = str(error)
+    if failure:
+        raise LookupFailedError(failure)
+    return None
 
 
 async def look_up_hosts(urls: Iterable[str]) -> list[LookupResult]:
@@ -124,16 +152,19 @@ def same_address(first: Url, second: Url) -> bool:
     return next(addresses) == next(addresses)
 
 
-def _resolve_url(url: Url) -> str:
+def _resolve_url(url: Url, *, strict: bool = False) -> str:
     """Returns the URL with its host replaced by its IP address. As in etcd, `localhost` is not
-    resolved, and an IPv4 address is preferred.
+    resolved, and an IPv4 address is preferred. If `strict`, it may raise LookupFailedError.
     """
     if url.is_unix:
         return f"{url.scheme}://{url.host}"
     address = url.host
     if address != "localhost":
+        result = look_up_host(address).result()
+        if strict and not result.is_conclusive:
+            raise LookupFailedError(f"cannot compare peer URLs: {result}")
         # A name that does not resolve equals only itself.
-        found = look_up_host(address).result().records or (address,)
+        found = result.records or (address,)
         address = min((str(parse_ip_address(each) or each) for each in found), key=_ipv4_first)
     if ":" in address:
         address = f"[{address}]"

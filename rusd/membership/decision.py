@@ -24,7 +24,7 @@ from typing import Final
 
 from rusd.config import Config
 from rusd.config.flags import DEFAULTS
-from rusd.config.url import same_urls
+from rusd.config.url import find_same_urls, same_urls
 from rusd.membership.local import DataDirState, LocalState
 from rusd.membership.probe import (
     HistoryComparison,
@@ -130,7 +130,7 @@ def decide_startup_action(
 
     `replies` has one entry for each peer that the flags or the data name, that another reply lists,
     or that has contacted this process. `elapsed_s` is the time in seconds for which the process had
-    been listening when it sent the probes.
+    been listening when it sent the probes. Raises LookupFailedError.
     """
     if config.read_replica and (id_ := _id_in_other_role(local, replies)):
         return Refuse(
@@ -697,13 +697,12 @@ def _has_rejoin_code(replies: Iterable[ProbeResult], code: int) -> bool:
     )
 
 
-def find_member_by_peer_urls(members: Iterable[Member], urls: PeerUrls) -> Member | None:
+def find_member_by_peer_urls(members: Sequence[Member], urls: PeerUrls) -> Member | None:
     """Returns the member whose peer URLs are `urls`; None if there is none. URLs that differ as
-    text are compared after resolving their host names.
+    text are compared after resolving their host names. Raises LookupFailedError.
     """
-    # An equal text comes first, because it needs no lookup.
-    ordered = sorted(members, key=lambda each: sorted_peer_urls(each.peerURLs) != urls)
-    return next((each for each in ordered if same_urls(urls, each.peerURLs)), None)
+    index = find_same_urls(urls, [each.peerURLs for each in members])
+    return None if index is None else members[index]
 
 
 def identity_from_member_list(listing: MemberListResponse, urls: PeerUrls) -> MemberIdentity | None:
@@ -740,17 +739,14 @@ def _initial_cluster_mismatch(config: Config, reply: ProbeResult) -> str | None:
     if len(members) != len(unmatched):
         return f"{prefix}: member count is unequal"
     for member in members:
-        equal = [urls for urls in unmatched if sorted(urls) == sorted(member.peerURLs)]
-        matched = next(
-            (urls for urls in equal or unmatched if same_urls(urls, member.peerURLs)), None
-        )
+        matched = find_same_urls(member.peerURLs, unmatched)
         if matched is None:
             return (
                 f"{prefix}: PeerURLs: no match found for existing member "
                 f"({member.ID:x}, [{' '.join(member.peerURLs)}]), last resolver error "
                 f'(resolved urls: "{",".join(member.peerURLs)}" != "{",".join(unmatched[-1])}")'
             )
-        unmatched.remove(matched)
+        del unmatched[matched]
     return None
 
 

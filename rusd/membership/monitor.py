@@ -17,7 +17,7 @@ from google.protobuf.message import DecodeError
 
 from rusd.config import Config
 from rusd.config.flags import DEFAULTS
-from rusd.config.url import look_up_hosts, same_urls
+from rusd.config.url import LookupFailedError, look_up_hosts, same_urls
 from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
 from rusd.maintenance.revision_times import RevisionTimeIndex
 from rusd.maintenance.scrub import Scrubber
@@ -253,7 +253,10 @@ class HistoryMonitor:
             if any(each.error for each in results):  # only a name that is gone is a mismatch
                 return advertised if all(each.is_conclusive for each in results) else registered
             # A fast result is not reused, so this may look the names up again.
-            is_alias = await self._loop.run_in_executor(None, same_urls, registered, advertised)
+            try:
+                is_alias = await self._loop.run_in_executor(None, same_urls, registered, advertised)
+            except LookupFailedError:
+                return registered
             self._resolved_urls = registered, registered if is_alias else advertised
         return self._resolved_urls[1]
 

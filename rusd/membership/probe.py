@@ -75,6 +75,8 @@ class ProbeResult:
     """The entry in the peer's member list that has this process's peer URLs; None if there is none.
     Set only during startup.
     """
+    lookup_error: str = ""
+    """Why it is unknown whether the peer lists this process. Set only during startup."""
     ever_listed_local_member: bool = False
     """Whether this peer's member list has contained this process's peer URLs in any probe so far.
     Set only during startup.

@@ -15,7 +15,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from rusd.config import Config
-from rusd.config.url import look_up_hosts
+from rusd.config.url import LookupFailedError, look_up_hosts
 from rusd.config.validate import check_bootstrap
 from rusd.membership import decision
 from rusd.membership.decision import (
@@ -176,16 +176,15 @@ class StartupProcedure:
                 continue
             if not self._probe_targets.keys() <= {reply.urls for reply in replies}:
                 continue  # a member made contact during the probes
-            action = decision.decide_startup_action(
-                self._local_state, self._config, replies, elapsed
-            )
-            while isinstance(action, Rejoin):
-                replies = await self._rejoin(replies, action.target)
-                action = decision.decide_startup_action(
-                    self._local_state, self._config, replies, elapsed
-                )
-            if isinstance(action, AddMember):
-                action = await self._add_member(action.via, replies)
+            try:
+                action = self._decide(replies, elapsed)
+                while isinstance(action, Rejoin):
+                    replies = await self._rejoin(replies, action.target)
+                    action = self._decide(replies, elapsed)
+                if isinstance(action, AddMember):
+                    action = await self._add_member(action.via, replies)
+            except LookupFailedError as error:
+                action = Wait(str(error))
             if self._directory_inodes() != mounts:
                 self._log.warn("a volume was mounted or replaced; inspecting the data again")
                 raise RestartError
@@ -204,6 +203,19 @@ class StartupProcedure:
                     await self._hooks.on_wait(action)
             is_early = elapsed < _FAST_POLL_DURATION_S and not self._config.join
             await asyncio.sleep(_FAST_POLL_INTERVAL_S if is_early else _SLOW_POLL_INTERVAL_S)
+
+    def _decide(self, replies: Sequence[ProbeResult], elapsed_s: float) -> decision.StartupAction:
+        """Returns the next action, but waits if that may rest on a failed lookup.
+
+        The name of a dead member may never resolve again. So only a bootstrap, which would serve
+        an empty keyspace beside the real cluster, waits without a limit.
+        """
+        action = decision.decide_startup_action(self._local_state, self._config, replies, elapsed_s)
+        failure = next((each.lookup_error for each in replies if each.lookup_error), "")
+        is_premature = not isinstance(action, (Resume, Wait)) and elapsed_s < _OWN_NAME_TIMEOUT_S
+        if failure and (is_premature or isinstance(action, Bootstrap)):
+            return Wait(failure)
+        return action
 
     def _directory_inodes(self) -> list[tuple[int, int] | None]:
         """Returns device and inode of `member/` and of --wal-dir. A mount or a restore changes
@@ -298,9 +310,13 @@ class StartupProcedure:
         listed = [sorted_peer_urls(each.peerURLs) for each in reply.state.members]
         if listed and self._own_urls not in listed:
             await look_up_hosts(chain(self._own_urls, *listed))
-        slot = decision.find_member_by_peer_urls(reply.state.members, self._own_urls)
-        if entry := decision.find_invitation(self._local_state, self._config, reply):
-            self._registered_urls[reply.urls] = sorted_peer_urls(entry.peer_urls)
+        try:
+            if entry := decision.find_invitation(self._local_state, self._config, reply):
+                self._registered_urls[reply.urls] = sorted_peer_urls(entry.peer_urls)
+            slot = decision.find_member_by_peer_urls(reply.state.members, self._own_urls)
+        except LookupFailedError as error:
+            slot = None
+            reply = replace(reply, lookup_error=str(error))
         if slot is not None:
             self._registered_urls[reply.urls] = sorted_peer_urls(slot.peerURLs)
         return replace(

@@ -4,7 +4,8 @@ import socket
 
 import pytest
 
-from rusd.config.url import parse_url, parse_urls, same_urls
+from rusd.config.url import LookupFailedError, find_same_urls, parse_url, parse_urls, same_urls
+from tests.support.fake_dns import fake_dns
 
 
 def test_urls_are_trimmed_and_sorted() -> None:
@@ -59,6 +60,16 @@ def test_dual_stack_name_equals_its_ipv4_address(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(socket, "getaddrinfo", with_dual_stack_name)
     assert same_urls(["http://name:1"], ["http://10.0.0.1:1"])
     assert not same_urls(["http://name:1"], ["http://10.0.0.2:1"])
+
+
+def test_failed_lookup_is_an_error_only_if_the_result_depends_on_it() -> None:
+    own = ["http://10.0.0.1:1"]
+    with fake_dns() as dns:
+        dns.records["alias"] = ("10.0.0.1",)
+        assert find_same_urls(own, [["http://failing:1"], ["http://alias:1"]]) == 1
+        assert find_same_urls(own, [["http://failing:2"]]) is None
+        with pytest.raises(LookupFailedError, match="lookup failing: server failure"):
+            find_same_urls(own, [["http://failing:1"]])
 
 
 def test_ipv6_zone_is_unescaped() -> None:
