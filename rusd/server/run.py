@@ -203,8 +203,7 @@ async def _serve(
         startup_listeners = opened.enter_context(closing(StartupListeners(config, tls, log)))
         with suppress(OSError, ValueError):  # opening the member reports it
             database = current_database(Path(config.data_dir) / "member")
-            if worker := warm_page_cache(database, SMALL_DATABASE_BYTES, plan_memory().total_bytes):
-                opened.callback(worker.close)
+            _start_warm_up(database, opened, log)
         hooks = StartupHooks(partial(listen_for_peers, config, tls), startup_listeners.on_wait)
         opening = loop.create_task(
             Member.open(
@@ -248,6 +247,26 @@ async def _serve(
             await listeners.stop(failed=failed)
     log.info("closed etcd server")
     return signals[0] if signals else reason
+
+
+def _start_warm_up(database: Path, opened: ExitStack, log: Logger) -> None:
+    """Warms the page cache in the background until `opened` is closed, and logs a failure."""
+    warn = partial(log.warn, "failed to warm the page cache; the first reads may be slow")
+
+    def on_exit(failure: "asyncio.Future[str]") -> None:
+        if not failure.cancelled() and failure.result():
+            warn(error=failure.result())
+
+    try:
+        worker = warm_page_cache(database, SMALL_DATABASE_BYTES, plan_memory().total_bytes)
+    except OSError as error:
+        warn(error=error)
+        return
+    if worker is not None:
+        opened.callback(worker.close)
+        failure = asyncio.wrap_future(worker.failure)
+        failure.add_done_callback(on_exit)
+        opened.callback(failure.cancel)  # being terminated is no failure
 
 
 async def _serve_clients(

@@ -4,6 +4,7 @@ import asyncio
 import gc
 import socket
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -93,6 +94,26 @@ def test_server_shutdown_steps_run_in_order(
         for _, method in SHUTDOWN_STEPS
         if not (code and method in SKIPPED_AFTER_FAILURE)
     ]
+
+
+@pytest.mark.parametrize("command", ["false", "/no/such/program"])
+async def test_failed_warm_up_is_logged_and_the_member_serves(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str
+) -> None:
+    async with running(tmp_path / "data"):
+        pass
+    server = ServerHarness(tmp_path / "data", monkeypatch)
+    monkeypatch.setattr(run, "SMALL_DATABASE_BYTES", 0)
+    monkeypatch.setattr("rusd.runtime.worker_process.worker_command", lambda *_: [command])
+    path = tmp_path / "log"
+    with closing(Logger(outputs=[str(path)])) as log:
+        served = asyncio.create_task(run._serve(server.config, log))
+        try:
+            await until(lambda: "serving client traffic" in path.read_text(), "it serves")
+            await until(lambda: "failed to warm the page cache" in path.read_text(), "it warns")
+        finally:
+            server.stop_callbacks[0](0)
+            assert await served == 0
 
 
 def test_server_that_cannot_listen_leaves_nothing_open(
