@@ -64,6 +64,7 @@ _ELECTION_TIMEOUT_S: Final = 1.0
 _MAX_STALE_LEADER_S: Final = 3 * _ELECTION_TIMEOUT_S
 """The time within which a partitioned read replica must report that it has no leader."""
 _NOT_LISTED_MESSAGE: Final = "the cluster serves without this member, and does not list it"
+_PEER_BLOCKED_MESSAGE: Final = "there is no leader, and another member is waiting to start"
 _UNDIALABLE_RUN_PERIOD: Final = 4
 """In one of this many runs, the first member accepts no inbound peer connections."""
 _QUOTA_SLACK_BYTES: Final = 20_000
@@ -422,6 +423,9 @@ class SimulatedCluster(ClusterTestbed):
                 self.count("elections", candidate == leader)
         if text.startswith(_NOT_LISTED_MESSAGE) and self._is_removed(member):
             return  # correct: the member was partitioned when it was removed
+        if text.startswith(_PEER_BLOCKED_MESSAGE) and self._is_rejoin_blocked():
+            self.count("blocked rejoins")
+            return
         if level in ("error", "panic", "fatal") and not text.startswith(_EXPECTED_ERROR_PREFIXES):
             is_expected_reporter = text.startswith("a member ") or (
                 member is self._member_with_lost_disk
@@ -431,6 +435,14 @@ class SimulatedCluster(ClusterTestbed):
             ):
                 raise ViolationError(f"{member} logs: {text}")
             self.count("diverged")
+
+    def _is_rejoin_blocked(self) -> bool:
+        """Whether a process waits without its data, and too few voters run to replace it."""
+        lost = self._member_with_lost_disk
+        if lost is None or not lost.is_running or lost.member is not None:
+            return False
+        voters = [self.members[name] for name in self.members.keys() - self._read_replica_names]
+        return 2 * sum(each.is_running for each in voters if each is not lost) <= len(voters)
 
     def _is_removed(self, simulated: SimulatedMember) -> bool:
         """Whether another member has applied this member's removal."""
