@@ -14,9 +14,11 @@ from rusd.runtime.worker_process import WorkerProcess
 
 
 def warm_page_cache(database_dir: Path, min_bytes: int, max_bytes: int) -> WorkerProcess | None:
-    """Starts a worker that runs `read_files`, unless the SST files have less than `min_bytes`.
-    The caller closes it. Raises OSError.
+    """Starts a worker that runs `read_files` on Linux, unless the SST files have less than
+    `min_bytes`. The caller closes it. Raises OSError.
     """
+    if sys.platform != "linux":
+        return None
     if sum(path.stat().st_size for path in list_directory(database_dir, "*.sst")) < min_bytes:
         return None
     return WorkerProcess(__name__, str(database_dir), str(max_bytes))
