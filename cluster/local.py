@@ -222,8 +222,8 @@ def main(
     cluster = ProcessCluster(members)
     _check_ports(members)
     directory.mkdir(0o700, parents=True, exist_ok=True)
-    if certificates is not None and not certificates.exists():
-        from cluster.tls.__main__ import write_certificates  # only --tls needs it
+    if certificates is not None and not (certificates / "client.crt").exists():
+        from cluster.tls.directory import write_certificates  # only --tls needs it
 
         write_certificates(certificates)
     # Block signals until `_monitor` waits for them, so that none interrupts the launches.

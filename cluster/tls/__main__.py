@@ -1,28 +1,10 @@
-"""Generates a complete set of test certificates: `python -m cluster.tls --help`."""
+"""Creates or renews the certificates of a cluster: `python -m cluster.tls --help`."""
 
 from pathlib import Path
 
 import click
 
-from cluster.tls.authority import LOCAL_HOSTS, CertificateAuthority
-
-CA_NAME = "rusd lab CA"
-
-
-def write_certificates(
-    directory: Path, hosts: tuple[str, ...] = (), users: tuple[str, ...] = ()
-) -> CertificateAuthority:
-    """Creates and returns a CA, and writes the certificates of README.md into `directory`."""
-    directory.mkdir(parents=True, exist_ok=True)
-    all_hosts = tuple(dict.fromkeys((*LOCAL_HOSTS, *hosts)))
-    authority = CertificateAuthority.create(CA_NAME)
-    authority.credential.write(directory, "ca")
-    authority.issue("rusd server", all_hosts).write(directory, "server")
-    authority.issue("rusd peer", all_hosts).write(directory, "peer")
-    authority.issue("", server=False).write(directory, "client")
-    for user in dict.fromkeys(("root", *users)):
-        authority.issue(user, server=False).write(directory, f"user-{user}")
-    return authority
+from cluster.tls.directory import write_certificates
 
 
 @click.command(context_settings={"max_content_width": 100})
@@ -31,7 +13,7 @@ def write_certificates(
     type=click.Path(file_okay=False, path_type=Path),
     default="certs",
     show_default=True,
-    help="Output directory. Existing files with the same names are overwritten.",
+    help="Output directory. Its CA is reused, and its hosts and users are kept.",
 )
 @click.option(
     "--host",
@@ -46,7 +28,7 @@ def write_certificates(
     help="A user to create a client certificate for, besides root. Repeatable.",
 )
 def main(out: Path, hosts: tuple[str, ...], users: tuple[str, ...]) -> None:
-    """Generate test certificates: CA, server, peer and clients."""
+    """Create or renew the server, peer and client certificates. The first run creates a CA."""
     write_certificates(out, hosts, users)
     click.echo(f"certificates and keys are in {out}")
 

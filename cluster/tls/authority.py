@@ -1,6 +1,6 @@
 """An in-memory certificate authority (CA) for tests, which issues and revokes certificates.
 
-Keys are ECDSA P-256, because signing is fast. Private key files are readable only by their owner.
+New keys are ECDSA P-256, because signing is fast. Their files are readable only by their owner.
 """
 
 import datetime
@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Self
 
 from cryptography import x509
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import (
     Encoding,
@@ -25,6 +25,10 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
 """The names and addresses of a member on this machine."""
 
+VALIDITY_DAYS = 365
+"""The default lifetime of a certificate that a CA issues."""
+
+_PrivateKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 _DAY = datetime.timedelta(days=1)
 _CLOCK_SKEW = datetime.timedelta(minutes=5)
 """Certificates are backdated by this much, to tolerate clock skew."""
@@ -35,15 +39,26 @@ class Credential:
     """A certificate with its private key."""
 
     certificate: x509.Certificate
-    key: ec.EllipticCurvePrivateKey
+    key: _PrivateKey
 
     @classmethod
     def read(cls, directory: Path, name: str) -> Self:
-        """Loads `name`.crt and `name`.key from `directory`."""
-        certificate = x509.load_pem_x509_certificate((directory / f"{name}.crt").read_bytes())
-        key = load_pem_private_key((directory / f"{name}.key").read_bytes(), None)
-        assert isinstance(key, ec.EllipticCurvePrivateKey)
-        return cls(certificate, key)
+        """Loads `name`.key from `directory`, and its certificate from `name`.crt.
+
+        Of several certificates for the key, it takes the last to expire. Raises OSError and
+        ValueError.
+        """
+        certificates = x509.load_pem_x509_certificates((directory / f"{name}.crt").read_bytes())
+        try:
+            key = load_pem_private_key((directory / f"{name}.key").read_bytes(), None)
+        except (TypeError, ValueError):
+            raise ValueError(f"{name}.key is not an unencrypted key in PEM format") from None
+        if not isinstance(key, _PrivateKey):
+            raise ValueError(f"{name}.key is neither an ECDSA key nor an RSA key")
+        matching = [each for each in certificates if each.public_key() == key.public_key()]
+        if not matching:
+            raise ValueError(f"{name}.key does not match {name}.crt")
+        return cls(max(matching, key=lambda each: each.not_valid_after_utc), key)
 
     @property
     def certificate_pem(self) -> bytes:
@@ -61,11 +76,8 @@ class Credential:
         """Writes `name`.crt and `name`.key into `directory`, and returns both paths."""
         certificate = directory / f"{name}.crt"
         key = directory / f"{name}.key"
-        certificate.write_bytes(self.certificate_pem)
-        descriptor = os.open(key, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-        with os.fdopen(descriptor, "wb") as file:
-            os.fchmod(descriptor, 0o600)
-            file.write(self.key_pem)
+        _replace_file(key, self.key_pem, 0o600)
+        _replace_file(certificate, self.certificate_pem, 0o644)
         return certificate, key
 
 
@@ -100,7 +112,7 @@ class CertificateAuthority:
         common_name: str,
         hosts: Sequence[str] = (),
         *,
-        days: float = 365,
+        days: float = VALIDITY_DAYS,
         server: bool = True,
         client: bool = True,
         any_usage: bool = False,
@@ -122,10 +134,7 @@ class CertificateAuthority:
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(_key_usage(signs_certificates=False), critical=True)
             .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
-            .add_extension(
-                x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.key.public_key()),
-                critical=False,
-            )
+            .add_extension(_key_identifier(authority), critical=False)
         )
         if hosts:
             names = x509.SubjectAlternativeName(map(_general_name, hosts))
@@ -153,6 +162,26 @@ class CertificateAuthority:
                 .build()
             )
         return builder.sign(self.credential.key, SHA256()).public_bytes(encoding)
+
+
+def _replace_file(path: Path, content: bytes, mode: int) -> None:
+    """Replaces a file atomically, so that an interruption cannot leave it half written."""
+    temporary = path.with_name(f".{path.name}.next")
+    temporary.unlink(missing_ok=True)
+    with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+        file.write(content)
+        file.flush()
+        os.fsync(file.fileno())
+    temporary.replace(path)
+
+
+def _key_identifier(authority: Credential) -> x509.AuthorityKeyIdentifier:
+    """Returns the identifier that a CA gave its key. OpenSSL rejects any other."""
+    try:
+        own = authority.certificate.extensions.get_extension_for_class(x509.SubjectKeyIdentifier)
+    except x509.ExtensionNotFound:
+        return x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.key.public_key())
+    return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(own.value)
 
 
 def _distinguished_name(common_name: str) -> x509.Name:
@@ -189,7 +218,7 @@ def _ca_certificate(
     subject: x509.Name,
     issuer: x509.Name,
     key: ec.EllipticCurvePrivateKey,
-    signer: ec.EllipticCurvePrivateKey,
+    signer: _PrivateKey,
     days: float,
 ) -> x509.Certificate:
     return (

@@ -11,7 +11,7 @@ import grpc
 import pytest
 from google.protobuf.message import Message
 
-from cluster.tls.__main__ import write_certificates
+from cluster.tls.directory import write_certificates
 from rusd.pb import auth_pb2 as auth
 from rusd.pb import rpc_pb2 as rpc
 from tests.support.certificates import Certificates
