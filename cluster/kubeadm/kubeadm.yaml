@@ -1,7 +1,6 @@
 # kubeadm init --config kubeadm.yaml: a control plane on the three rusd members of m1.env to m3.env.
 apiVersion: kubeadm.k8s.io/v1beta4
 kind: ClusterConfiguration
-kubernetesVersion: v1.35.0
 controlPlaneEndpoint: k8s.lab:6443
 networking:
   podSubnet: 10.244.0.0/16

@@ -2,7 +2,6 @@
 # the repository, so push the image as registry.example.com/rusd/etcd:3.7.4-rusd.
 apiVersion: kubeadm.k8s.io/v1beta4
 kind: ClusterConfiguration
-kubernetesVersion: v1.35.0
 controlPlaneEndpoint: k8s.lab:6443
 networking:
   podSubnet: 10.244.0.0/16

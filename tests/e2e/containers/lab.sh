@@ -135,8 +135,19 @@ private_directory() {  # DIRECTORY...: mounts an empty directory over each
     done
 }
 
-start_node() {  # starts containerd, and a kubelet as soon as kubeadm has configured it
+start_node() {  # creates the network, and starts the node 10.0.0.10
     step "the node"
+    start_kubelet node
+    { cat /etc/hosts; echo 10.0.0.10 k8s.lab node; } > "$LAB/hosts"
+    mount --bind "$LAB/hosts" /etc/hosts
+    ip link add lab type bridge
+    ip link set lab up
+    ip address add 10.0.0.10/24 dev lab
+    ip route add default via 10.0.0.1
+    export KUBECONFIG=/etc/kubernetes/admin.conf
+}
+
+start_kubelet() {  # HOST_NAME FLAG...: starts containerd, and a kubelet as soon as kubeadm has configured it
     if [ "$(stat -f -c %T /proc/sys/kernel/panic)" != tmpfs ] || [ -w /proc/sys/vm/swappiness ]; then
         echo "not starting a kubelet that could change the host's kernel settings: use run_isolated" >&2
         exit 1
@@ -144,14 +155,8 @@ start_node() {  # starts containerd, and a kubelet as soon as kubeadm has config
     mount --make-rshared /
     private_directory /etc/{cni/net.d,kubernetes} /run/{containerd,netns} /var/lib/{cni,containerd,etcd,kubelet} \
         /var/log/{containers,pods}
-    hostname node
-    { cat /etc/hosts; echo 10.0.0.10 k8s.lab node; } > "$LAB/hosts"
-    mount --bind "$LAB/hosts" /etc/hosts
+    hostname "$1"
     ip link set lo up
-    ip link add lab type bridge
-    ip link set lab up
-    ip address add 10.0.0.10/24 dev lab
-    ip route add default via 10.0.0.1
     sysctl -q -w net.ipv4.ip_forward=1
 
     cat > "$LAB/containerd.toml" <<END
@@ -174,10 +179,9 @@ END
         # shellcheck disable=SC1091  # kubeadm writes it
         . /var/lib/kubelet/kubeadm-flags.env
         # shellcheck disable=SC2086  # several arguments
-        exec kubelet --bootstrap-kubeconfig=/etc/kubernetes/bootstrap-kubelet.conf \
+        exec kubelet --bootstrap-kubeconfig=/etc/kubernetes/bootstrap-kubelet.conf --cgroup-driver=cgroupfs "${@:2}" \
             --kubeconfig=/etc/kubernetes/kubelet.conf --config=/var/lib/kubelet/config.yaml $KUBELET_KUBEADM_ARGS
     ) > "$LAB/kubelet.log" 2>&1 &
-    export KUBECONFIG=/etc/kubernetes/admin.conf
 }
 
 import_image() {  # FILE NAME...: imports what `tests.e2e.containers.image` wrote, as rusd:latest and under each full name
@@ -185,25 +189,24 @@ import_image() {  # FILE NAME...: imports what `tests.e2e.containers.image` wrot
     ctr -n k8s.io images tag --force docker.io/library/rusd:latest "${@:2}" > /dev/null
 }
 
-lab_configuration() {  # copies a ClusterConfiguration from stdin to stdout, and adapts it to the lab
-    sed "s/^kubernetesVersion: .*/kubernetesVersion: $(kubeadm version -o short)/"
-    # The lab has one node, where a lost leader election would only restart a component on a busy machine.
-    cat <<END
+init_with_etcd() {  # runs `kubeadm init` with its default store, a stacked etcd
+    # With one node, a lost leader election would only restart a component on a busy machine.
+    cat > "$LAB/kubeadm.yaml" <<END
+apiVersion: kubeadm.k8s.io/v1beta4
+kind: ClusterConfiguration
+controlPlaneEndpoint: k8s.lab:6443
+networking: {podSubnet: 10.244.0.0/16}
 controllerManager: {extraArgs: [{name: leader-elect, value: "false"}]}
 scheduler: {extraArgs: [{name: leader-elect, value: "false"}]}
----
-apiVersion: kubelet.config.k8s.io/v1beta1
-kind: KubeletConfiguration
-cgroupDriver: cgroupfs
----
-apiVersion: kubeproxy.config.k8s.io/v1alpha1
-kind: KubeProxyConfiguration
-conntrack: {maxPerCore: 0}
 END
+    kubeadm init --config "$LAB/kubeadm.yaml" > "$LAB/kubeadm.log" 2>&1
 }
 
 start_addons() {  # lets pods run on the node, and waits for cluster DNS and the default StorageClass, local-path
     kubectl taint nodes --all node-role.kubernetes.io/control-plane- > /dev/null
+    # kube-proxy cannot resize the host's connection tracking table.
+    kubectl -n kube-system get configmap kube-proxy -o yaml | sed 's/maxPerCore: null/maxPerCore: 0/' | kubectl replace -f - > /dev/null
+    kubectl -n kube-system rollout restart daemonset/kube-proxy > /dev/null
     # conda-forge's CoreDNS is older than the options that kubeadm gives it.
     kubectl -n kube-system get configmap coredns -o yaml | sed '/disable/d; /loop/d' | kubectl replace -f - > /dev/null
     kubectl -n kube-system scale deployment/coredns --replicas=1 > /dev/null

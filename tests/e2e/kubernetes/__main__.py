@@ -1,7 +1,7 @@
 """Runs the Kubernetes control plane on rusd and on etcd: `python -m tests.e2e.kubernetes --help`.
 
 Each store runs as one member, then as three with TLS. A complete run writes its table into
-docs/kubernetes/kubernetes.md.
+docs/kubernetes/test-results.md.
 """
 
 import shutil

@@ -37,7 +37,7 @@ def measure_cost(
     work(namespace)
     elapsed = time.monotonic() - started_at
     used = cpu_seconds(store.members) - used
-    return f"{elapsed:.1f} s (store: {used:.1f} s of a core)"
+    return f"{elapsed:.1f} s (CPU {used:.1f} s)"
 
 
 def cpu_seconds(members: Iterable[Member]) -> float:

@@ -1,7 +1,7 @@
 """Runs the checks that need real containers: `python -m tests.e2e.kubernetes.containers STORE DIR`.
 
 tests/e2e/containers/kubeadm calls this once per store. The outcomes are saved in DIR. Once it has
-those of both etcd and rusd, their table is written into docs/kubernetes/kubernetes.md.
+those of both etcd and rusd, their table is written into docs/kubernetes/test-results.md.
 """
 
 import json

@@ -42,7 +42,7 @@ class ControlPlaneFault:
         plane.restart_exited()
         namespace.apply(objects.workload("Deployment", "after", replicas=3))
         namespace.wait_for_rollout("deployment/after")
-        return f"no write for {load.longest_gap:.1f} s"
+        return f"outage {load.longest_gap:.1f} s"
 
 
 def _restart_apiserver(plane: ControlPlane, _: Cluster) -> None:

@@ -1,13 +1,14 @@
-"""Formats the check results side by side, and writes them into docs/kubernetes/kubernetes.md."""
+"""Formats the check results side by side, and writes them into docs/kubernetes/test-results.md."""
 
 import os
+import re
 import subprocess
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 
-_PAGE = Path(__file__).parents[3] / "docs" / "kubernetes" / "kubernetes.md"
+_PAGE = Path(__file__).parents[3] / "docs" / "kubernetes" / "test-results.md"
 _END_MARKER = "<!-- end -->\n"
 _SIZE_LABELS = {1: "one member", 3: "three members, TLS"}
 
@@ -75,8 +76,9 @@ def program_versions(kubernetes: Path, *stores: tuple[str, ...]) -> list[str]:
 def write_page(table: str, versions: Iterable[str], command: str = "make kubernetes") -> None:
     """Writes the table, machine and versions between the page's markers for `command`.
 
-    Only the first line of each version string is used.
+    Only the first line of each version string is used, and the table loses its padding.
     """
+    table = re.sub(r" *\| *", "|", table)
     begin = f"<!-- begin: written by `{command}` -->\n"
     before, rest = _PAGE.read_text().split(begin)
     _, after = rest.split(_END_MARKER, 1)

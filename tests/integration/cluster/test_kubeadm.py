@@ -65,6 +65,11 @@ def test_env_files_define_one_cluster_at_the_kubeadm_endpoints(kubeadm: dict[str
     assert common[0] == common[1] == common[2]
 
 
+@pytest.mark.parametrize("name", ["kubeadm.yaml", "stacked.yaml"])
+def test_configuration_leaves_the_kubernetes_version_to_kubeadm(name: str) -> None:
+    assert "kubernetesVersion" not in yaml.safe_load((_FILES / name).read_text())
+
+
 def test_unit_runs_rusd_with_readiness_notification() -> None:
     lines = (_ROOT / "cluster" / "rusd.service").read_text().splitlines()
     unit = dict(line.split("=", 1) for line in lines if "=" in line and not line.startswith("#"))

@@ -2,7 +2,7 @@
 
 Each run has three members with mutual TLS and two API servers. The tests use one API server, and
 the controllers, the scheduler and the nodes use the other, so each side sees the other's writes
-only through the store. A complete run writes its counts into docs/kubernetes/kubernetes.md.
+only through the store. A complete run writes its counts into docs/kubernetes/test-results.md.
 """
 
 import shutil
