@@ -1,7 +1,6 @@
 """Formats the check results side by side, and writes them into docs/kubernetes/test-results.md."""
 
 import os
-import re
 import subprocess
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -76,9 +75,8 @@ def program_versions(kubernetes: Path, *stores: tuple[str, ...]) -> list[str]:
 def write_page(table: str, versions: Iterable[str], command: str = "make kubernetes") -> None:
     """Writes the table, machine and versions between the page's markers for `command`.
 
-    Only the first line of each version string is used, and the table loses its padding.
+    Only the first line of each version string is used.
     """
-    table = re.sub(r" *\| *", "|", table)
     begin = f"<!-- begin: written by `{command}` -->\n"
     before, rest = _PAGE.read_text().split(begin)
     _, after = rest.split(_END_MARKER, 1)
