@@ -69,6 +69,7 @@ build_node_images() {  # SCRATCH_DIRECTORY: writes stand-ins for the images of r
     # pods of the checks serve the name of their image over HTTP.
     cat > "$bin/start" <<'END'
 #!/bin/sh
+[ "$1" != -v ] || exit 0  # the health check of `kubeadm upgrade`
 [ $# -eq 0 ] || exec coredns "$@"
 trap exit TERM
 if [ $IMAGE = kubernetes ]; then
@@ -137,26 +138,26 @@ private_directory() {  # DIRECTORY...: mounts an empty directory over each
 
 start_node() {  # creates the network, and starts the node 10.0.0.10
     step "the node"
-    start_kubelet node
-    { cat /etc/hosts; echo 10.0.0.10 k8s.lab node; } > "$LAB/hosts"
-    mount --bind "$LAB/hosts" /etc/hosts
-    ip link add lab type bridge
-    ip link set lab up
-    ip address add 10.0.0.10/24 dev lab
-    ip route add default via 10.0.0.1
-    export KUBECONFIG=/etc/kubernetes/admin.conf
-}
-
-start_kubelet() {  # HOST_NAME FLAG...: starts containerd, and a kubelet as soon as kubeadm has configured it
     if [ "$(stat -f -c %T /proc/sys/kernel/panic)" != tmpfs ] || [ -w /proc/sys/vm/swappiness ]; then
         echo "not starting a kubelet that could change the host's kernel settings: use run_isolated" >&2
         exit 1
     fi
+    { cat /etc/hosts; echo 10.0.0.10 k8s.lab node; } > "$LAB/hosts"
+    mount --bind "$LAB/hosts" /etc/hosts
+    ip link set lo up
+    ip link add lab type bridge
+    ip link set lab up
+    ip address add 10.0.0.10/24 dev lab
+    ip route add default via 10.0.0.1
+    start_kubelet node
+    export KUBECONFIG=/etc/kubernetes/admin.conf
+}
+
+start_kubelet() {  # HOST_NAME FLAG...: starts containerd, and a kubelet as soon as kubeadm has configured it
     mount --make-rshared /
     private_directory /etc/{cni/net.d,kubernetes} /run/{containerd,netns} /var/lib/{cni,containerd,etcd,kubelet} \
         /var/log/{containers,pods}
     hostname "$1"
-    ip link set lo up
     sysctl -q -w net.ipv4.ip_forward=1
 
     cat > "$LAB/containerd.toml" <<END

@@ -45,7 +45,7 @@ start_member() {  # NUMBER: runs it as the systemd unit does
 
 stop_member() {  # NUMBER SIGNAL
     kill "-$2" "${member_pids[$1]}"
-    wait "${member_pids[$1]}" || true
+    wait "${member_pids[$1]}" 2> /dev/null || true
 }
 
 has_voters() {  # COUNT COMMAND...: whether the command lists exactly that many members, all started and none a learner
