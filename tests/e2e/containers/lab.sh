@@ -117,7 +117,7 @@ run_isolated() {  # NAME COMMAND...: runs the command in new namespaces, with LA
     kernel_settings > "$LABS/kernel-settings"
     LAB=$LABS/$1 unshare --net --uts --pid --fork --mount-proc --kill-child \
         tests/e2e/containers/read-only-kernel --writable-net "${@:2}" || status=$?
-    find /sys/fs/cgroup -depth -type d -path '*/kubepods*' -exec rmdir {} + || true
+    find /sys/fs/cgroup -depth -type d \( -path '*/kubepods*' -o -path '*/k8s.io*' \) -exec rmdir {} + || true
     if ! kernel_settings | diff "$LABS/kernel-settings" -; then
         step "FAILED: the host's kernel settings changed while the lab ran"
         exit 1
