@@ -67,7 +67,7 @@ services:
   # It is not in a profile, because `docker compose down` would then leave it running.
   rusd4:
     <<: *member
-    scale: 0  # set this to 1 to keep the member, or the next `docker compose up` stops it
+    scale: 0  # `docker compose up` returns to this, so repeat the `scale` command while rusd4 is a member
     hostname: rusd4
     environment:
       <<: *environment
