@@ -19,9 +19,13 @@ def test_websocket_streams_match_etcd(
     tmp_path: Path, etcd37_command: tuple[str, ...], subject_command: tuple[str, ...]
 ) -> None:
     certificates = Certificates.generate(tmp_path / "tls")
-    context = ssl.create_default_context(cafile=certificates["ca.crt"])
     seen = []
     for number, command in enumerate((etcd37_command, subject_command)):
+        context = ssl.create_default_context(cafile=certificates["ca.crt"])
+        if command is etcd37_command:
+            # The client reads and writes on two threads. With etcd and TLS 1.3, about 1 % of its
+            # connections hang on a busy machine, probably when a session ticket meets a write.
+            context.maximum_version = ssl.TLSVersion.TLSv1_2
         plain, secure = free_ports(2)
         flags = (
             f"--listen-client-http-urls=http://127.0.0.1:{plain},https://127.0.0.1:{secure}",
