@@ -4,6 +4,7 @@ import os
 import sys
 import time
 from concurrent.futures import ProcessPoolExecutor, as_completed
+from dataclasses import replace
 
 import click
 
@@ -18,7 +19,7 @@ from tests.faults.scenarios import SCENARIOS
 @click.option("--sample", type=int, help="Try only so many points of each scenario.")
 @click.option("--minutes", default=float("inf"), help="Stop each scenario after this time.")
 @click.option("--max-violations", type=int, help="Stop a scenario after so many.")
-@click.option("--jobs", default=2 * (os.cpu_count() or 1), help="Scenarios to run at once.")
+@click.option("--jobs", default=3 * (os.cpu_count() or 1), help="Points to try at once.")
 def main(
     scenarios: tuple[str, ...],
     seed: int,
@@ -31,16 +32,21 @@ def main(
     print(f"seed {seed}", flush=True)
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     selection = Selection(seed, only, sample, 60 * minutes, max_violations)
+    # A whole scenario takes up to five hours in one process, most of it waiting.
+    count = jobs if selection == Selection(seed) else 1
+    shards = [replace(selection, shard=index, shard_count=count) for index in range(count)]
     has_failed = False
     with ProcessPoolExecutor(jobs, max_tasks_per_child=1) as pool:
-        runs = {pool.submit(explore, name, selection): name for name in scenarios or SCENARIOS}
+        runs = {
+            pool.submit(explore, name, each): f"{name} ({each.shard + 1}/{count})"
+            for name in scenarios or SCENARIOS
+            for each in shards
+        }
         for run in as_completed(runs):
             report = run.result()
             print(
                 f"{runs[run]}: {report.calls} calls; tried {report.tried} of {report.points} "
-                f"points, {report.unreached} not reached; {len(report.violations)} violations",
-                *report.violations,
-                sep="\n  ",
+                f"points, {report.unreached} not reached; {report.violations} violations",
                 flush=True,
             )
             has_failed |= bool(report.violations)

@@ -5,10 +5,11 @@ import random
 import re
 import tempfile
 import time
+import zlib
 from collections import defaultdict
 from collections.abc import Iterable
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from itertools import chain, zip_longest
 from pathlib import Path
 from typing import Final
@@ -33,22 +34,31 @@ class Selection:
     limit: int | None = None
     seconds: float = float("inf")
     max_violations: int | None = None
+    shard: int = 0
+    shard_count: int = 1
+
+    def is_in_shard(self, point_name: str) -> bool:
+        """Decides by name, because each shard records the calls itself, in a different order."""
+        return zlib.crc32(point_name.encode()) % self.shard_count == self.shard
 
 
 @dataclass(slots=True)
 class Report:
-    """The outcome of one scenario."""
+    """The outcome of one shard of a scenario."""
 
     calls: int = 0
     points: int = 0
     tried: int = 0
     unreached: int = 0
     """The tried points whose call did not occur, because threads or timers ran differently."""
-    violations: list[str] = field(default_factory=list)
+    violations: int = 0
 
 
 def explore(name: str, selection: Selection) -> Report:
-    """Runs one scenario. It replaces the fork server, so call it in a process of its own."""
+    """Runs one scenario, and prints each violation at once.
+
+    It replaces the fork server, so call it in a process of its own.
+    """
     scenario = SCENARIOS[name]()
     with ExitStack() as stack:
         # /dev/shm may forbid executable files.
@@ -64,24 +74,27 @@ def explore(name: str, selection: Selection) -> Report:
         stack.callback(bed.close)
         scenario.prepare(bed)
         bed.save()
-        return _try_points(scenario, bed, selection)
+        return _try_points(name, scenario, bed, selection)
 
 
-def _try_points(scenario: Scenario, bed: Testbed, selection: Selection) -> Report:
+def _try_points(name: str, scenario: Scenario, bed: Testbed, selection: Selection) -> Report:
     bed.rewind(None)
     if problem := _run(scenario, bed):
-        return Report(violations=[f"without a fault: {problem}"])
+        print(f"{name}: without a fault: {problem}", flush=True)
+        return Report(violations=1)
     calls = list(bed.disk.recorded_calls())
     points = _ordered_points(calls, selection.seed)
+    points = [point for point in points if selection.is_in_shard(_name_of(*point))]
     report = Report(len(calls), len(points))
     selected = [point for point in points if re.search(selection.only, _name_of(*point))]
     deadline = time.monotonic() + selection.seconds
     for call, fault in selected[: selection.limit]:
-        if time.monotonic() > deadline or len(report.violations) == selection.max_violations:
+        if time.monotonic() > deadline or report.violations == selection.max_violations:
             break
         bed.rewind((call, FAULTS[fault]))
         if problem := _run(scenario, bed):
-            report.violations.append(f"{_name_of(call, fault)}: {problem}")
+            print(f"{name}: {_name_of(call, fault)}: {problem}", flush=True)
+            report.violations += 1
         report.tried += 1
         report.unreached += not bed.disk.has_fired
     return report
