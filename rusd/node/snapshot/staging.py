@@ -131,16 +131,23 @@ class StagingDir:
             self._pending_syncs.append(self._sync_executor.submit(_sync_and_close, descriptor))
         elif size // _SYNC_INTERVAL_BYTES > offset // _SYNC_INTERVAL_BYTES:
             self._pending_syncs.append(self._sync_executor.submit(syscalls.sync_data, descriptor))
-        if len(self._pending_syncs) > _MAX_PENDING_SYNCS:
-            self._pending_syncs.pop(0).result()
+        self._wait_for_syncs(_MAX_PENDING_SYNCS)
+
+    def _wait_for_syncs(self, max_pending: int) -> None:
+        try:
+            while len(self._pending_syncs) > max_pending:
+                self._pending_syncs.pop(0).result()
+        except OSError:
+            # Such a file reads correctly from the page cache, but no later fsync makes it durable.
+            self._complete_files.clear()
+            raise
 
     def finish(self, checksums: dict[int, int]) -> None:
         """Checks all files against the sender's checksums and fsyncs them. Raises SnapshotError or
         OSError.
         """
         self._close_current_file()
-        while self._pending_syncs:
-            self._pending_syncs.pop(0).result()
+        self._wait_for_syncs(0)
         for number, file in enumerate(self._files):
             if self._complete_files.get(file) != checksums.get(number, -1):
                 self._complete_files.pop(file, None)

@@ -1,6 +1,8 @@
 """Tests that staging accepts only complete, unmodified files from the snapshot's manifest."""
 
+import errno
 from pathlib import Path
+from unittest.mock import patch
 from zlib import crc32
 
 import pytest
@@ -53,6 +55,31 @@ def test_partial_file_is_discarded_on_retry(staging: StagingDir) -> None:
     # A file of another size is another file.
     assert staging.begin([FILES[0], FileInfo("CURRENT", 5)]) == []
     assert not list(staging.directory.iterdir())
+
+
+@pytest.mark.parametrize(
+    ("call", "count", "chunk_bytes"), [("sync", 1, 1), ("sync", 9, 1), ("sync_data", 1, 4 << 20)]
+)
+def test_file_is_received_again_after_its_fsync_failed(
+    staging: StagingDir, call: str, count: int, chunk_bytes: int
+) -> None:
+    chunk = bytes(chunk_bytes)
+    files = [FileInfo(f"{number:06}.sst", 2 * chunk_bytes) for number in range(count)]
+
+    def receive() -> None:
+        assert staging.begin(files) == []
+        for number in range(count):
+            write_chunk(staging, number, 0, chunk)
+            write_chunk(staging, number, chunk_bytes, chunk)
+        staging.finish(dict.fromkeys(range(count), crc32(2 * chunk)))
+
+    results = [OSError(errno.EIO, "Input/output error"), *[None] * count]
+    with (
+        patch(f"rusd.runtime.syscalls.{call}", side_effect=results),
+        pytest.raises(OSError, match="Input/output error"),
+    ):
+        receive()
+    receive()
 
 
 @pytest.mark.parametrize(
