@@ -51,6 +51,24 @@ def test_tree_shows_a_prefix_created_while_the_tab_was_hidden(member: Member, pa
     expect(page.locator(".tree .label")).to_have_text(["a/", "b/", "c/"])
 
 
+def test_tree_shows_a_prefix_created_before_its_watch_began(member: Member, page: Page) -> None:
+    page.add_init_script(f"({_SET_HIDDEN})(true)")
+    page.reload()
+    expect(page.locator(".tree .count")).to_have_text(["1", "1"])
+    put(member, {"c/new": ""})
+    page.evaluate(_SET_HIDDEN, False)
+    expect(page.locator(".tree .label")).to_have_text(["a/", "b/", "c/"])
+
+
+def test_search_shows_a_key_created_before_its_watch_began(member: Member, page: Page) -> None:
+    page.evaluate(_SET_HIDDEN, True)
+    page.get_by_role("searchbox").fill("a/")
+    expect(page.locator(".tree .label")).to_have_text(["a/old"])
+    put(member, {"a/new": ""})
+    page.evaluate(_SET_HIDDEN, False)
+    expect(page.locator(".tree .label")).to_have_text(["a/new", "a/old"])
+
+
 def test_tree_shows_a_key_created_in_a_collapsed_group(member: Member, page: Page) -> None:
     labels = page.locator(".tree .label")
     labels.first.click()

@@ -130,15 +130,20 @@ export function mount(page, signal, currentPath) {
 		// The feed is limited to the search text if that is the prefix of any key.
 		const request = { key: key || '\0', range_end: prefixEnd(key), limit: 1, keys_only: true };
 		const { kvs } = await range(request).catch(() => ({ kvs: [] }));
+		const revision = await fetchNextRevision();
 		if (text !== search.value.trim()) return;
 		prefix = kvs.length ? key : '';
-		restartFeed();
+		restartFeed(revision);
 		await tree.setRoot(text);
 	}
 
-	function restartFeed() {
+	// The watch may be created long after the listing, so it starts from before it. An empty Txn needs no permission.
+	const fetchNextRevision = () => call('kv/txn').then(({ header }) => Number(header.revision) + 1, showError);
+
+	function restartFeed(revision = 0) {
 		feed?.controller.abort();
 		feed = startFeed(
+			revision,
 			prefix,
 			readableRanges,
 			signal,
@@ -175,9 +180,10 @@ export function mount(page, signal, currentPath) {
 		} catch (error) {
 			if (isTransient(error)) return showError(error);
 		}
+		const revision = await fetchNextRevision();
 		if (signal.aborted) return;
 		newKeyButton.hidden = !canCreate();
-		restartFeed();
+		restartFeed(revision);
 		navigate(currentPath);
 		await tree.setRoot(search.value.trim());
 		if (currentPath) await tree.reveal(decodePath(currentPath));
@@ -278,7 +284,7 @@ const sleep = (milliseconds) =>
 
 // Watches a prefix, renders the events with `renderFeed`, and passes each to `onEvent`. `onClose` is the back button on
 // phones.
-function startFeed(prefix, readableRanges, signal, onEvent, onEventsMissed, onClose, renderFeed) {
+function startFeed(nextRevision, prefix, readableRanges, signal, onEvent, onEventsMissed, onClose, renderFeed) {
 	const controller = new AbortController(),
 		events = [];
 	let total = 0,
@@ -352,7 +358,6 @@ function startFeed(prefix, readableRanges, signal, onEvent, onEventsMissed, onCl
 	(async () => {
 		const ranges =
 			prefix || !readableRanges.length ? [[prefix || '\0', prefix ? prefixEnd(prefix) : '\0']] : readableRanges;
-		let nextRevision = 0;
 		while (!controller.signal.aborted) {
 			try {
 				for await (const batch of watchEvents(ranges, nextRevision, controller.signal)) {
