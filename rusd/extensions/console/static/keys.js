@@ -137,7 +137,7 @@ export function mount(page, signal, currentPath) {
 		await tree.setRoot(text);
 	}
 
-	// The watch may be created long after the listing, so it starts from before it. An empty Txn needs no permission.
+	// The watch must start from before the listing. An empty Txn needs no permission.
 	const fetchNextRevision = () => call('kv/txn').then(({ header }) => Number(header.revision) + 1, showError);
 
 	function restartFeed(revision = 0) {
@@ -277,10 +277,7 @@ async function* watchEvents(ranges, revision, signal) {
 		}
 	}
 }
-const sleep = (milliseconds) =>
-	new Promise((resolve) => {
-		setTimeout(resolve, milliseconds);
-	});
+const sleep = (milliseconds) => new Promise((resolve) => setTimeout(resolve, milliseconds));
 
 // Watches a prefix, renders the events with `renderFeed`, and passes each to `onEvent`. `onClose` is the back button on
 // phones.
@@ -356,8 +353,7 @@ function startFeed(nextRevision, prefix, readableRanges, signal, onEvent, onEven
 		drawTimer ||= setTimeout(draw, 100);
 	};
 	(async () => {
-		const ranges =
-			prefix || !readableRanges.length ? [[prefix || '\0', prefix ? prefixEnd(prefix) : '\0']] : readableRanges;
+		const ranges = prefix || !readableRanges.length ? [[prefix || '\0', prefixEnd(prefix)]] : readableRanges;
 		while (!controller.signal.aborted) {
 			try {
 				for await (const batch of watchEvents(ranges, nextRevision, controller.signal)) {

@@ -66,6 +66,10 @@ const newGroup = (name, level, label) => ({
 	loadFailed: false,
 });
 
+const childLabel = (node, name) => formatKey(node.level ? name.slice(node.name.length) : name);
+const childGroup = (node, name) => newGroup(name, node.level + 1, childLabel(node, name));
+const childLeaf = (node, name, label = childLabel(node, name)) => ({ name, level: node.level + 1, label, leaf: true });
+
 // Returns the prefix of the child group that contains `key`, or null for a leaf. A slash right after `prefix` does not
 // end a group: /registry/a is in /registry/, not in /.
 function childPrefix(key, prefix) {
@@ -121,7 +125,6 @@ export class Tree {
 			prefix = readableRanges.length ? '' : toBytes(text);
 		this.root = newGroup(prefix, 0, prefix);
 		this.root.open = true;
-		if (!prefix) this.root.end = '\0';
 		if (text) {
 			const ranges = readableRanges.length ? readableRanges : [['\0', '\0']];
 			this.root.searches = parseSearch(text).flatMap((parts) => ranges.map(([key, end]) => ({ key, end, parts })));
@@ -131,7 +134,7 @@ export class Tree {
 		this.element.scrollTop = 0;
 		if (readableRanges.length && !text) {
 			this.root.rows = readableRanges.map(([key, end]) => {
-				if (!end) return { name: key, level: 1, label: formatKey(key), leaf: true };
+				if (!end) return childLeaf(this.root, key);
 				return { ...newGroup(key, 1, key === '\0' ? 'all keys' : formatKey(key)), end };
 			});
 			this.root.next = null;
@@ -175,16 +178,8 @@ export class Tree {
 					const name = childPrefix(key, node.name);
 					if (name) {
 						groupEnd = prefixEnd(name);
-						newRows.push(
-							newGroup(name, node.level + 1, formatKey(name.slice(node === this.root ? 0 : node.name.length))),
-						);
-					} else
-						newRows.push({
-							name: key,
-							level: node.level + 1,
-							label: formatKey(key.slice(node === this.root ? 0 : node.name.length)) || '(the prefix itself)',
-							leaf: true,
-						});
+						newRows.push(childGroup(node, name));
+					} else newRows.push(childLeaf(node, key, childLabel(node, key) || '(the prefix itself)'));
 				}
 				const last = kvs.at(-1)?.key;
 				start = !more ? null : last < groupEnd ? groupEnd : `${last}\0`;
@@ -221,8 +216,7 @@ export class Tree {
 				parts: parts.map(btoa),
 			});
 			for (const name of keys.map(atob))
-				if (!node.name || !name.startsWith(node.name))
-					newRows.push({ name, level: 1, label: formatKey(name), leaf: true });
+				if (!node.name || !name.startsWith(node.name)) newRows.push(childLeaf(node, name));
 			if (next) search.key = atob(next);
 			else node.searches.shift();
 			node.matchCount += newRows.length;
@@ -241,10 +235,9 @@ export class Tree {
 		const { header, groups = [], count: groupCount } = await call('insight/usage', request).catch(() => ({}));
 		const names = groups.map(({ prefix }) => atob(prefix ?? ''));
 		if (!names.length || names.includes(node.name)) return null;
-		const labelStart = node === this.root ? 0 : node.name.length;
 		return {
 			rows: names.map((name, index) => ({
-				...newGroup(name, node.level + 1, formatKey(name.slice(labelStart))),
+				...childGroup(node, name),
 				count: Number(groups[index].keys),
 				countRevision: Number(header.revision),
 			})),
@@ -433,11 +426,8 @@ export class Tree {
 			this.highlight(key, deleted ? 'deleted' : 'changed');
 			if (deleted) this.scheduleRemoval(node);
 		} else if (!deleted && (index < sortedLength || node.next === null || node.isSearching)) {
-			const name = childPrefix(key, node.name),
-				labelStart = node === this.root ? 0 : node.name.length;
-			const added = name
-				? { ...newGroup(name, node.level + 1, formatKey(name.slice(labelStart))), count: 1 }
-				: { name: key, level: node.level + 1, label: formatKey(key.slice(labelStart)), leaf: true };
+			const name = childPrefix(key, node.name);
+			const added = name ? { ...childGroup(node, name), count: 1 } : childLeaf(node, key);
 			node.rows.splice(index, 0, added);
 			this.highlight(added.name, 'changed');
 		}
