@@ -149,6 +149,7 @@ _TRANSIENT_TEXTS: Final = (
     "raft proposal dropped",
     "raft: stopped",
     # `etcd grpc-proxy` forwards these without their code.
+    "rpc error: code = Unavailable",
     NO_LEADER,
     "etcdserver: leader changed",
     "etcdserver: request timed out",

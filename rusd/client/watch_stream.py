@@ -485,8 +485,9 @@ class WatchMultiplexer:
 
     def _on_cancelled(self, subscription: Subscription, response: rpc.WatchResponse) -> None:
         reason = response.cancel_reason
-        if reason.endswith(errors.NO_LEADER):
-            raise StatusError("UNAVAILABLE", errors.NO_LEADER)
+        # `etcd grpc-proxy` checks a watch's permission with a read, and reports any error of it.
+        if is_transient(StatusError("UNKNOWN", reason)):
+            raise StatusError("UNAVAILABLE", reason.rpartition(" desc = ")[2])
         # A stream keeps the token that it was opened with. Early etcd 3.5 releases report an
         # expired one as "permission denied".
         may_be_stale = reason.endswith(errors.STALE_TOKEN_ERRORS) or (

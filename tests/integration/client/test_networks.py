@@ -4,6 +4,7 @@ import socket
 import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -189,14 +190,13 @@ def test_default_port_is_2379(endpoint: str, target: str) -> None:
     assert Options().address(endpoint)[0] == target
 
 
-@pytest.fixture(scope="module")
-def grpc_proxy(
-    member: Member, etcd37_command: tuple[str, ...], tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[str]:
+@pytest.fixture
+def grpc_proxy(proxies: Proxies, etcd37_command: tuple[str, ...], tmp_path: Path) -> Iterator[str]:
+    """The address of an `etcd grpc-proxy` that reaches the member through the first proxy."""
     address = f"127.0.0.1:{free_ports(1)[0]}"
-    flags = f"--endpoints={member.endpoint}", f"--listen-addr={address}"
+    flags = f"--endpoints={proxies[0].endpoint}", f"--listen-addr={address}"
     command = [*etcd37_command, "grpc-proxy", "start", *flags]
-    with subprocess.Popen(command, cwd=tmp_path_factory.mktemp("proxy")) as process:
+    with subprocess.Popen(command, cwd=tmp_path) as process:
         yield address
         process.kill()
 
@@ -211,3 +211,16 @@ def test_leases_and_concurrent_watches_work_through_grpc_proxy(
     for key, watch in zip(keys, list(background.map(db.watch, keys)), strict=True):
         db.put(key, key)
         assert wait_for_values(watch, 1) == [key]
+
+
+def test_watch_is_created_although_grpc_proxy_loses_its_member(
+    db: Client, connect: ClientFactory, grpc_proxy: str, proxies: Proxies
+) -> None:
+    def disconnect() -> None:
+        proxies[0].kill()
+        proxies[0].restore()
+
+    proxies[0].fail_at(b"watched-key", disconnect)
+    watch = connect(grpc_proxy).watch("watched-key")
+    db.put("watched-key", "v")
+    assert wait_for_values(watch, 1) == [b"v"]
