@@ -239,8 +239,12 @@ class Testbed:
         if (response := self.call(request, member)) is not None:
             possible = [each for each in self._models if each.explains(request, response)]
             require(possible, f"wrong response to {type(request).__name__}({request})")
-            if self._has_crashed:  # until then, a write may still be in flight
+            if not self._has_crashed:  # a write may still be in flight
+                return
+            if len(self.members) == 1:
                 self._models = possible
+            else:  # a surviving leader may yet commit it, so only earlier states are ruled out
+                del self._models[: self._models.index(possible[0])]
 
     def write(self, request: Message, member: Member | None = None) -> None:
         """Sends a write and judges its response, unless an earlier one may still be in flight."""
