@@ -161,6 +161,8 @@ class Lab:
             await client.feed(MAX_WINDOW_UPDATE, client.call(1, request, method.path))
             await until(is_held, "the call waits")
             assert client.calls.inbound.retained_bytes, "its connection is charged for it"
+            for call in pipeline.waiting:
+                call.started_at -= 1  # Top deducts its interval, whose timer can fire early
             if event == "revoked":
                 await self.users.delete("admin")
             elif event == "cancelled":
