@@ -15,7 +15,7 @@ from tests.integration.client.conftest import LONG_TTL, WAIT_S, ClientFactory, M
 from tests.integration.client.test_failover import SHORT_TIMEOUTS
 from tests.integration.client.test_watch import wait_for_values
 from tests.support.client.proxy import FaultProxy
-from tests.support.members import Member, free_ports, wait_for
+from tests.support.members import free_ports, wait_for
 
 Proxies = tuple[FaultProxy, FaultProxy]
 
