@@ -1821,7 +1821,7 @@ MUTATIONS: Final = {
         "api/pipeline.py",
         "is None:\n            self._authorize(call)",
         "is None:\n            pass",
-        ("tests/unit/api/test_response_memory.py",),
+        ("tests/unit/api/test_pipeline.py::test_every_rpc_that_waits_is_treated_alike[revoked]",),
     ),
     "semaphore-leaks-capacity": SourceMutation(
         "runtime/fair_semaphore.py",

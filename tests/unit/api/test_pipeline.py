@@ -239,3 +239,4 @@ async def test_paused_range_stream_ends_only_if_its_own_user_is_deleted(
         await until(lambda: not client.calls.streams.calls, "the call ends")
         code = Code.PERMISSION_DENIED if deleted_user == "lister" else Code.OK
         assert lab.dispatcher.stats.counts([], {}).finished[path.encode(), code] == 1
+        assert (len(client.transport.written) > 6 << 20) == (code == Code.OK), "it ends at once"
