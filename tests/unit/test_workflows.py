@@ -35,7 +35,8 @@ def test_nightly_groups_took_at_most_half_of_their_time_limit() -> None:
     def expected_s(job: str) -> float:
         if "$FAULTS_ARGS" in SOAK[job].command:
             return 0  # the workflow limits its time
-        run = [each for each in recorded[job] if each["passed"]][-1]
+        # A failure replaces the earlier pass, so a job may have none.
+        run = ([each for each in recorded[job] if each["passed"]] or recorded[job])[-1]
         runs = int(soak["env"]["SOAK_RUNS"])
         parameters = dict(each.split("=", 1) for each in run["parameters"])
         return float(run["elapsed_s"]) * runs / int(parameters.get("SOAK_RUNS", runs))
