@@ -50,10 +50,12 @@ class RaftTransport:
         """Records that a member has connected, and estimates when its clients will have
         reconnected.
         """
-        if member in self._lost_at:
+        lost_at = self._lost_at.pop(member, None)
+        # Before its first leader, this member was not serving in the other's place.
+        if lost_at is not None and self._replica.leader_changes:
             now = self._replica.loop.time()
             initial_delay_s, multiplier, jitter = _GRPC_RECONNECT_BACKOFF
-            downtime_s = now - self._lost_at.pop(member)
+            downtime_s = now - lost_at
             self._clients_reconnected_at[member] = now + jitter * (
                 initial_delay_s + (multiplier - 1) * downtime_s
             )

@@ -7,7 +7,7 @@ from pathlib import Path
 from rusd.api import errors
 from rusd.node.proposer import ProposalLimits
 from rusd.raft.message import MessageKind
-from tests.support.inprocess_cluster import running_trio
+from tests.support.inprocess_cluster import running_trio, stop_member
 from tests.support.inprocess_member import WAIT_TIMEOUT_S, ResponseRecorder, until
 
 
@@ -54,4 +54,18 @@ async def test_member_waits_for_clients_to_reconnect_to_restarted_peers(tmp_path
         assert 0 < connections.client_reconnect_wait_s < WAIT_TIMEOUT_S or now() - started_at > 1
         await trio[1].step_down()
         assert now() - started_at > 1, "clients wait for a second at least"
+        assert not connections.client_reconnect_wait_s
+
+
+async def test_member_that_started_first_does_not_wait_for_clients(tmp_path: Path) -> None:
+    async with running_trio(tmp_path) as trio:
+        for member in (2, 3):
+            await stop_member(trio[member])
+        first = await trio.restart(1, tmp_path / "1")
+        connections = first.consensus.raft_transport
+        first.replica.campaign()
+        await until(lambda: len(connections._lost_at) == 2, "its vote requests are lost")
+        for member in (2, 3):
+            await trio.start(member, tmp_path / str(member))
+            await until(partial(connections.is_reachable, member), "it has connected")
         assert not connections.client_reconnect_wait_s
