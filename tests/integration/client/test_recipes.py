@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from typing import IO
+from unittest.mock import patch
 
 import pytest
 
@@ -100,11 +101,14 @@ def test_late_renewal_does_not_revive_a_lost_session(
     proxy, _ = proxies
     held = connect(proxy.endpoint).session(LONG_TTL)
     _hold_a_renewal(proxy, clock)
-    clock.now = LONG_TTL * 0.95
-    assert not held.is_valid
-    proxy.restore()
-    wait_for(lambda: bool(held._core._loss_reason) or held.is_valid, WAIT_S, "the response")
-    assert not held.is_valid
+    core = held._core
+    # The response arrives before the background task records the loss.
+    with patch.object(core, "_mark_lost"), patch.object(core, "_lock") as renewal_lock:
+        clock.now = LONG_TTL * 0.95
+        assert not held.is_valid
+        proxy.restore()
+        wait_for(lambda: renewal_lock.__exit__.called, WAIT_S, "the response")
+        assert not held.is_valid
 
 
 def test_session_detects_a_revoked_lease(db: Client, clock: ManualSessionClock) -> None:
