@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from rusd.node.errors import BootstrapError
 from rusd.pb import standby_pb2 as pb
-from rusd.pb.rpc_pb2 import PutRequest
+from rusd.pb.rpc_pb2 import NOSPACE, PutRequest
 from rusd.wire.grpc import Status
 from tests.sim.network import SimulatedNetwork
 from tests.sim.state_oracle import state_of
@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 _NAME: Final = "s900"
 _TIMEOUT_S: Final = 120.0
 """Twice the longest delay before a standby retries its watch."""
+_LATE_ALARM_S: Final = 5.0
+"""The time to commit an alarm that was proposed just before the compaction freed the space."""
 
 
 class AttachedStandby:
@@ -78,9 +80,19 @@ class AttachedStandby:
         """Compacts a source that has a quota, because a NOSPACE alarm prevents a promotion."""
         cluster = self._cluster
         operator = self._cluster.operator
-        if cluster.schedule.quota_bytes:
+
+        def recover() -> None:
             operator.recover_from_nospace()
             cluster.world.run_until(lambda: not operator.pending_task_count, _TIMEOUT_S)
+
+        def has_alarm() -> bool:
+            members = (cluster.members[name].member for name in self._connected_names())
+            return any(NOSPACE in each.storage.alarms for each in members if each)
+
+        if cluster.schedule.quota_bytes:
+            recover()
+            if cluster.world.run_until(has_alarm, _LATE_ALARM_S):
+                recover()
 
     def _require_same_state(self, problem: str) -> None:
         is_same = self._cluster.world.run_until(self._has_same_state, _TIMEOUT_S)
