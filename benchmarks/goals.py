@@ -349,6 +349,7 @@ STANDBY: tuple[BenchmarkRow, ...] = (
 
 _UNBATCHED: Final = "Nothing is batched, so each message needs its own TLS record and system calls."
 _INTERPRETER: Final = "The interpreter and its modules are in memory from the start."
+_WORST_ROUND: Final = "Unknown. This is the worse of two rounds, and rusd has led in other runs."
 DEFICIT_CAUSES: Final = {
     "ctl-put": "Each command starts Python and imports grpcio. etcdctl works with rusd too.",
     "objects-hash": "RocksDB verifies, decompresses and copies each value, which etcd does not.",
@@ -361,6 +362,9 @@ DEFICIT_CAUSES: Final = {
     "fleet-watch": _UNBATCHED,
     "10m-disk": "A value below 1 KiB is stored twice, to save a lookup.",
     "10m-snapshot": "etcd sends its file as it is. rusd reads its events twice to convert them.",
+    "p99-quiet": _WORST_ROUND,
+    "worst-quiet": _WORST_ROUND,
+    "worst-compact": _WORST_ROUND,
 }
 """Why etcd is ahead, by row."""
 
