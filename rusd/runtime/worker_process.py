@@ -13,6 +13,7 @@ from contextlib import suppress
 from threading import Thread
 from typing import Final
 
+from rusd.runtime.sockets import for_event_loop
 from rusd.runtime.version_guard import worker_command
 
 _OUTPUT_BUFFER_BYTES: Final = 1 << 20
@@ -58,7 +59,8 @@ class WorkerProcess:
 
         Reading raises ConnectionError, instead of ending, if the worker exits with unread input.
         """
-        reader, self._writer = await asyncio.open_unix_connection(sock=self._socket.dup())
+        duplicate = for_event_loop(self._socket.dup())
+        reader, self._writer = await asyncio.open_unix_connection(sock=duplicate)
         return reader, self._writer
 
     def read(self, size: int) -> bytes:

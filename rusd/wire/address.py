@@ -11,6 +11,7 @@ from typing import Any, Final
 import aiohappyeyeballs
 
 from rusd.runtime.resolver import look_up_host
+from rusd.runtime.sockets import for_event_loop
 
 _ATTEMPT_DELAY_S: Final = 0.25
 """The time after which the next address is tried too (RFC 8305, section 5)."""
@@ -46,11 +47,7 @@ async def connect(
             local_addr_infos=[_address_info(source, 0)] if source else None,
             happy_eyeballs_delay=_ATTEMPT_DELAY_S,
         )
-    try:
-        return await loop.create_connection(protocol_factory, sock=connected)
-    except BaseException:
-        connected.close()
-        raise
+    return await loop.create_connection(protocol_factory, sock=for_event_loop(connected))
 
 
 def _address_info(address: str, port: int) -> Any:

@@ -1793,6 +1793,12 @@ MUTATIONS: Final = {
         "False",
         ("tests/unit/node/test_write_backlog.py",),
     ),
+    "descriptor-closed-twice": SourceMutation(
+        "wire/address.py",
+        "sock=for_event_loop(connected)",
+        "sock=connected",
+        ("tests/unit/wire/test_address.py::test_descriptor_is_closed_exactly_once",),
+    ),
     "prompt-client-closed": SourceMutation(
         "wire/memory_budget.py",
         " and drained < held * self.slow_checks",

@@ -1,9 +1,14 @@
 """Connecting to addresses, and grouping client addresses into networks."""
 
 import asyncio
+import fcntl
 import gc
+import os
 import socket
 import sys
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
 
 import pytest
 import uvloop
@@ -71,3 +76,46 @@ async def test_silent_address_does_not_hide_the_next() -> None:
             dns.records["peer"] += ("127.0.0.1",)
             transport, _ = await connect(asyncio.Protocol, "peer", port, 20)
             transport.close()
+
+
+@pytest.mark.parametrize(
+    "loop_factory", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"]
+)
+@pytest.mark.parametrize("ending", ["reset", "aborted", "cancelled", "closed"])
+def test_descriptor_is_closed_exactly_once(
+    loop_factory: Callable[[], asyncio.AbstractEventLoop], ending: str
+) -> None:
+    transports: list[asyncio.Transport] = []
+    opened: dict[int, os.stat_result] = {}
+
+    class Client(asyncio.Protocol):
+        def __init__(self) -> None:
+            self._dialing_task = asyncio.current_task()
+
+        def connection_made(self, transport: Any) -> None:
+            transports.append(transport)
+            descriptor = transport.get_extra_info("socket").fileno()
+            opened[descriptor] = os.fstat(descriptor)
+            if ending == "reset":  # as when a peer exits before a TLS client's first message
+                server.close()
+                transport.write(b"hello")
+            elif ending == "aborted":
+                transport.abort()
+            elif ending == "cancelled":
+                assert self._dialing_task is not None
+                self._dialing_task.cancel()
+
+    async def dial_and_close() -> None:
+        with suppress(asyncio.CancelledError):
+            await asyncio.create_task(connect(Client, "127.0.0.1", server.getsockname()[1], 20))
+        transports[0].close()
+
+    with socket.create_server(("127.0.0.1", 0)) as server, open(os.devnull, "rb") as other_file:
+        with asyncio.Runner(loop_factory=loop_factory) as runner:
+            runner.run(dial_and_close())
+        ((descriptor, status),) = opened.items()
+        reused = fcntl.fcntl(other_file, fcntl.F_DUPFD, descriptor)
+        assert reused == descriptor or not os.path.samestat(os.fstat(descriptor), status)
+        transports.clear()
+        gc.collect()
+        os.close(reused)  # raises if the connection has closed it again
