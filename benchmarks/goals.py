@@ -364,7 +364,7 @@ DEFICIT_CAUSES: Final = {
     "10m-snapshot": "etcd sends its file as it is. rusd reads its events twice to convert them.",
     "p99-quiet": _WORST_ROUND,
     "worst-quiet": _WORST_ROUND,
-    "worst-compact": "Unknown. In six rounds, rusd's maximum ranged from 32 to 381 ms.",
+    "worst-compact": "Unknown. In 16 rounds, rusd's maximum ranged from 24 to 381 ms.",
 }
 """Why etcd is ahead, by row."""
 
