@@ -8,12 +8,9 @@ repeat. Such a block has indexed fields and one or two short literals, and is de
 microseconds. Longer or rarer fields go to the `hpack` library, which shares the same table.
 """
 
-import re
 from typing import Final
 
 from hpack import Decoder, HPACKError, OversizedHeaderListError
-from hpack.huffman import HuffmanEncoder
-from hpack.huffman_constants import REQUEST_CODES, REQUEST_CODES_LENGTH
 from hpack.huffman_table import (
     HUFFMAN_COMPLETE,
     HUFFMAN_EMIT_SYMBOL,
@@ -29,6 +26,7 @@ from rusd.wire.http2.router import (
     HeaderField,
     Router,
     RouteResult,
+    header_list_bytes,
     with_timeout,
 )
 from rusd.wire.limits import ServerLimits
@@ -36,55 +34,18 @@ from rusd.wire.limits import ServerLimits
 _STATIC_TABLE: Final = HeaderTable.STATIC_TABLE
 _FIRST_DYNAMIC_INDEX: Final = len(_STATIC_TABLE) + 1
 
-_huffman_encoder = HuffmanEncoder(REQUEST_CODES, REQUEST_CODES_LENGTH)
-_ENCODED_TIMEOUT_NAMES: Final = tuple(
-    bytes((flag | len(name),)) + name
-    for flag, name in ((0, TIMEOUT_HEADER), (0x80, _huffman_encoder.encode(TIMEOUT_HEADER)))
-)
-"""The two HPACK encodings of the header name `grpc-timeout`: plain and Huffman-coded."""
-
-_INDEXED_FIELD_BYTES = bytes(range(0x81, 0xFF))
-"""All byte values that are, on their own, a complete HPACK indexed header field: a one-byte
-reference to a table entry (RFC 7541 section 6.1).
-"""
-_match_only_indexed_fields = re.compile(rb"[\x81-\xfe]*").fullmatch
-
-
-# Byte values available as IDs of dynamic entries. 0x81 to 0xbd denote the static table.
-_DYNAMIC_ENTRY_IDS: Final = bytes(byte for byte in range(255) if not 0x81 <= byte <= 0xBD)
-_STATIC_ENTRY_IDS: Final = bytes(range(0xBE))
-_UNUSED_ENTRY_IDS: Final = b"\xff" * 66
-_MAX_ONE_BYTE_ENTRIES: Final = 65  # dynamic entries that a one-byte index reaches: 62 to 126
+_MAX_CACHE_BYTES: Final = 16 << 10
+"""The size of the blocks and header lists that one connection caches: about 35 ordinary calls."""
 
 
 class _CachingHeaderTable(HeaderTable):
-    """HPACK's dynamic table, with caches of the header blocks that were decoded against it.
-
-    Each insertion shifts the indexes of all entries, so indexes cannot be cache keys. Instead each
-    entry gets a stable one-byte ID. `entry_ids` translates one-byte indexes to these IDs, so a run
-    of indexes yields the same key for as long as it refers to the same entries.
-
-    An ID is reused after 194 insertions, and a one-byte index can address the 65 newest entries.
-    The caches keyed by IDs are therefore cleared every 97 insertions, before a key could become
-    ambiguous.
-    """
+    """HPACK's dynamic table, with the routes of the blocks that were decoded since it changed."""
 
     def __init__(self) -> None:
         super().__init__()
         self.version = 0
         self.route_cache: dict[bytes, RouteResult] = {}
-        self.prefix_cache: dict[bytes, list[HeaderField]] = {}
-        """The decoded header fields that start a header block, before its first literal field
-        (normally grpc-timeout). The key is the stable IDs of the HPACK table entries that they
-        refer to.
-        """
-        self.route_cache_without_timeout: dict[bytes, RouteResult] = {}
-        """Cached routing results for header blocks that differ only in their grpc-timeout. The key
-        is the stable IDs of the HPACK table entries that the other fields refer to.
-        """
-        self._newest_entry_ids = b""
-        self._id_counter = 0
-        self.entry_ids = _STATIC_ENTRY_IDS + _UNUSED_ENTRY_IDS
+        self._cache_bytes = 0
 
     def add(self, name: bytes, value: bytes) -> None:
         """Inserts a header field into the HPACK dynamic table, evicting old entries as needed (RFC
@@ -97,31 +58,22 @@ class _CachingHeaderTable(HeaderTable):
             old_name, old_value = entries.pop()
             size -= len(old_name) + len(old_value) + FIELD_OVERHEAD_BYTES
         self._current_size = size
-        self.version += 1
-        number = self._id_counter = (self._id_counter + 1) % 194
-        if number % 97 == 0:
-            self.clear_id_caches()
-        self._newest_entry_ids = _DYNAMIC_ENTRY_IDS[number : number + 1] + self._newest_entry_ids
-        self.reindex()
+        self.invalidate()
 
-    def clear_id_caches(self) -> None:
-        """Clears `prefix_cache` and `route_cache_without_timeout`. Their keys are one-byte IDs of
-        HPACK table entries, so they must be cleared before an ID is reused.
-        """
+    def invalidate(self) -> None:
+        """Empties the cache. Call it whenever an index may refer to another entry than before."""
         self.version += 1
-        self.prefix_cache.clear()
-        self.route_cache_without_timeout.clear()
-
-    def reindex(self) -> None:
-        """Updates the caches after the HPACK dynamic table has changed, which shifts its indexes.
-        Rebuilds the map from index to stable entry ID (`entry_ids`), and clears `route_cache`.
-        """
-        self._newest_entry_ids = self._newest_entry_ids[
-            : min(len(self.dynamic_entries), _MAX_ONE_BYTE_ENTRIES)
-        ]
-        self.entry_ids = _STATIC_ENTRY_IDS + (self._newest_entry_ids + _UNUSED_ENTRY_IDS)[:66]
-        if self.route_cache:
+        if self._cache_bytes:
+            self._cache_bytes = 0
             self.route_cache.clear()
+
+    def cache_route(self, block: bytes, route: RouteResult, size_bytes: int) -> None:
+        """Caches the route of a block that has left the table unchanged."""
+        if self._cache_bytes + size_bytes > _MAX_CACHE_BYTES:
+            self.invalidate()
+        if size_bytes <= _MAX_CACHE_BYTES:
+            self._cache_bytes += size_bytes
+            self.route_cache[block] = route
 
 
 class HeaderDecoder:
@@ -129,18 +81,17 @@ class HeaderDecoder:
     Results are cached, because clients repeat the same headers.
     """
 
-    MAX_CACHED_BLOCKS: Final = 256
-
     def __init__(self, router: Router, limits: ServerLimits) -> None:
         self._router = router
         self._table = _CachingHeaderTable()
         # A header list over the limit is still decoded, to keep the dynamic table in sync, and its
         # request is rejected. At twice the limit the connection is closed, since no ordinary
         # client sends that much.
-        self._decoder = Decoder(max_header_list_size=2 * limits.max_header_bytes)
+        self._max_list_bytes = 2 * limits.max_header_bytes
+        self._decoder = Decoder()
         self._decoder.header_table = self._table
         self.route_cache = self._table.route_cache
-        """The routing result (gRPC method or rejection) of each recently seen HPACK header block.
+        """The routing result of each recently seen HPACK header block that was not rejected.
         The dict is cleared in place whenever HPACK's dynamic table changes.
         """
 
@@ -149,17 +100,8 @@ class HeaderDecoder:
         response that rejects it. Raises Http2ConnectionError if the block is invalid.
         """
         table = self._table
-        prefix_length = len(block) - len(block.lstrip(_INDEXED_FIELD_BYTES))
-        prefix = block[:prefix_length].translate(table.entry_ids)
-        leading_fields = table.prefix_cache.get(prefix)
-        if leading_fields is not None:
-            literal = self._parse_timeout_literal(block, prefix_length)
-            if literal is not None:
-                return self._decode_with_timeout(block, prefix, leading_fields, *literal)
         version = table.version
         fields = self.decode_fields(block)
-        if len(table.prefix_cache) < self.MAX_CACHED_BLOCKS and prefix_length < len(block):
-            table.prefix_cache[prefix] = fields[:prefix_length]
         timeout = None
         for index, (name, value) in enumerate(fields):
             if name == TIMEOUT_HEADER:
@@ -169,71 +111,9 @@ class HeaderDecoder:
         route = self._router.route(fields)
         if timeout is not None:
             route = with_timeout(route, timeout)
-        if (
-            table.version == version
-            and len(self.route_cache) < self.MAX_CACHED_BLOCKS
-            and len(block) <= 1024
-        ):
-            self.route_cache[block] = route
+        if table.version == version and route[3] is None:  # by position, which is faster
+            table.cache_route(block, route, len(block) + header_list_bytes(fields))
         return route
-
-    def _parse_timeout_literal(self, block: bytes, start: int) -> tuple[bytes, int, int] | None:
-        """Parses a literal grpc-timeout field at offset `start` of an HPACK header block.
-
-        Returns the value, the end offset, and whether the field must be added to the dynamic table.
-        Returns None if it is another field, or if anything but one-byte indexed fields follows it.
-        """
-        try:
-            byte = block[start]
-            mask = 0x3F if byte & 0x40 else 0x0F
-            index = byte & mask
-            start += 1
-            if not index:
-                for name in _ENCODED_TIMEOUT_NAMES:
-                    if block.startswith(name, start):
-                        start += len(name)
-                        break
-                else:
-                    return None
-            else:
-                if index == mask:
-                    index += block[start]
-                    start += 1
-                if (
-                    byte & 0x60 == 0x20
-                    or index < _FIRST_DYNAMIC_INDEX
-                    or index >= mask + 0x80
-                    or self._table.dynamic_entries[index - _FIRST_DYNAMIC_INDEX][0]
-                    != TIMEOUT_HEADER
-                ):
-                    return None
-            value, end = _read_short_string(block, start)
-        except (IndexError, HPACKError):
-            return None
-        if not _match_only_indexed_fields(block, end):
-            return None
-        return value, end, byte & 0x40
-
-    def _decode_with_timeout(
-        self,
-        block: bytes,
-        prefix: bytes,
-        leading_fields: list[HeaderField],
-        value: bytes,
-        end: int,
-        insert: int,
-    ) -> RouteResult:
-        table = self._table
-        if insert:
-            table.add(TIMEOUT_HEADER, value)
-        after = block[end:]
-        key = prefix + b"\xff" + after.translate(table.entry_ids)
-        route = table.route_cache_without_timeout.get(key)
-        if route is None:
-            route = self._router.route(leading_fields + self.decode_fields(after))
-            if len(table.route_cache_without_timeout) < self.MAX_CACHED_BLOCKS:
-                table.route_cache_without_timeout[key] = route
-        return with_timeout(route, value)
 
     def decode_fields(self, block: bytes) -> list[HeaderField]:
         """Decodes an HPACK header block into (name, value) pairs. Raises Http2ConnectionError if it
@@ -246,8 +126,9 @@ class HeaderDecoder:
         dynamic = self._table.dynamic_entries
         fields: list[HeaderField] = []
         position = 0
+        free_bytes = self._max_list_bytes
         try:
-            while position < len(block):
+            while position < len(block) and free_bytes >= 0:
                 byte = block[position]
                 if byte >= 0x80:  # indexed field
                     index = byte & 0x7F
@@ -257,11 +138,13 @@ class HeaderDecoder:
                         size = 2
                     if not 0 < index < 0x7F + 0x80:
                         break
-                    fields.append(
+                    field = (
                         dynamic[index - _FIRST_DYNAMIC_INDEX]
                         if index >= _FIRST_DYNAMIC_INDEX
                         else _STATIC_TABLE[index - 1]
                     )
+                    fields.append(field)
+                    free_bytes -= len(field[0]) + len(field[1]) + FIELD_OVERHEAD_BYTES
                     position += size
                     continue
                 if byte & 0x60 == 0x20:  # table size update
@@ -284,6 +167,7 @@ class HeaderDecoder:
                 if byte & 0x40:
                     table.add(name, value)
                 fields.append((name, value))
+                free_bytes -= len(name) + len(value) + FIELD_OVERHEAD_BYTES
                 position = position_after
         except (IndexError, HPACKError):
             pass  # the library hits the same error below and describes it
@@ -292,9 +176,9 @@ class HeaderDecoder:
                 if position:
                     text = "table size update inside a header block"
                     raise Http2ConnectionError(ErrorCode.COMPRESSION_ERROR, text)
-                table.clear_id_caches()
+                table.invalidate()
+            self._decoder.max_header_list_size = free_bytes
             fields += self._decode_with_library(block[position:])
-            table.reindex()
         return fields
 
     def _decode_with_library(self, block: bytes) -> list[HeaderField]:

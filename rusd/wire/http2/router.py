@@ -62,12 +62,20 @@ _EMPTY_HEADERS: Final = RequestHeaders(b"", _NO_METADATA)
 
 
 HEADERS_TOO_LARGE: Final = encode_http_error(b"431")
+_MAX_CACHE_BYTES: Final = 2 << 20
+"""The size of the header lists that a router caches: about 4,000 ordinary ones."""
+
+
+def header_list_bytes(fields: list[HeaderField]) -> int:
+    """Returns the size of a header list, as RFC 9113 section 6.5.2 defines it."""
+    size = 0
+    for name, value in fields:
+        size += len(name) + len(value) + FIELD_OVERHEAD_BYTES
+    return size
 
 
 class Router:
     """Routes request headers to methods, with a cache that all connections share."""
-
-    MAX_CACHED_ROUTES: Final = 4096
 
     def __init__(
         self,
@@ -86,6 +94,7 @@ class Router:
         self._stream_methods = {method.path.encode(): method for method in streams}
         self._services = {path.rsplit(b"/", 1)[0] for path in (*batches, *self._stream_methods)}
         self._cache: dict[tuple[HeaderField, ...], RouteResult] = {}
+        self._cache_bytes = 0
 
     def route(self, fields: list[HeaderField]) -> RouteResult:
         """Returns the method that a request with the headers `fields` calls, or the error response
@@ -95,14 +104,15 @@ class Router:
         key = tuple(fields)
         route = self._cache.get(key)
         if route is None:
-            size = sum(len(name) + len(value) + FIELD_OVERHEAD_BYTES for name, value in fields)
+            size = header_list_bytes(fields)
             if size > self._max_header_bytes:
                 return RouteResult(_EMPTY_HEADERS, rejection=HEADERS_TOO_LARGE)
             route = self._resolve(fields)
-            if len(self._cache) >= self.MAX_CACHED_ROUTES:
-                self._cache.clear()
-            # Long lists are rare, and keeping them would take too much memory.
-            if size <= 2048:
+            if route.rejection is None:
+                if self._cache_bytes + size > _MAX_CACHE_BYTES:
+                    self._cache.clear()
+                    self._cache_bytes = 0
+                self._cache_bytes += size
                 self._cache[key] = route
         return route
 

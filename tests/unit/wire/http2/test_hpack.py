@@ -1,6 +1,7 @@
 """The fast HPACK decoder and its caches, compared with the `hpack` library."""
 
 import random
+import tracemalloc
 
 import pytest
 from hpack import Decoder, Encoder, HPACKError
@@ -87,19 +88,54 @@ def test_calls_with_different_timeouts_share_metadata() -> None:
     assert len(metadata) == 1
 
 
-def test_header_caches_are_bounded() -> None:
+@pytest.mark.parametrize(
+    ("path", "max_bytes"), [("/a.B/C", 3 << 20), ("/unknown", 50_000)], ids=["served", "rejected"]
+)
+def test_header_caches_are_bounded_in_bytes(path: str, max_bytes: int) -> None:
+    call = [(name, path if name == ":path" else value, True) for name, value in CALL]
+    blocks = [
+        Encoder().encode([*call, ("x", f"{index:8000}".replace(" ", "x"), True)], huffman=False)
+        for index in range(500)
+    ]
+    blocks += [b"\x90" * (2000 + index) + b"\0\1a\1b" for index in range(10)]
     ours = decoder()
-    router = ours._router
-    for index in range(router.MAX_CACHED_ROUTES + 10):
-        ours.decode(Encoder().encode([*CALL, ("x", str(index), True)], huffman=False))
-    assert len(ours.route_cache) <= ours.MAX_CACHED_BLOCKS
-    assert len(router._cache) <= router.MAX_CACHED_ROUTES
+    tracemalloc.start()
+    try:
+        for block in blocks:
+            ours.decode(block)
+        retained_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert retained_bytes < max_bytes
+    assert sum(map(len, ours.route_cache)) <= 16 << 10
+
+
+@pytest.mark.parametrize("field", [b"\x90", b"\0\1a\1b"], ids=["indexed", "literal"])
+def test_decoder_stops_far_over_the_size_limit(field: bytes) -> None:
+    assert len(decoder().decode_fields(field * 2000)) == 2000
+    with pytest.raises(Http2ConnectionError, match="far over the limit"):
+        decoder().decode_fields(field * 5000)
+
+
+def test_call_with_many_fields_does_not_change_the_method_of_later_calls() -> None:
+    for count in range(180, 200):
+        encoder = Encoder()
+        ours = decoder()
+        for path, more in (
+            ("/a.B/Other", []),
+            ("/a.B/Other", [(f"m{number}", "v") for number in range(count)]),
+            ("/a.B/C", []),
+            ("/a.B/C", [("grpc-timeout", "10S")]),
+        ):
+            fields = [*{**dict(CALL), ":path": path}.items(), *more]
+            route = ours.decode(encoder.encode(fields, huffman=False))
+            assert (route.batch is BATCH) == (path == "/a.B/C"), count
 
 
 @settings(deadline=None, max_examples=20)
 @given(st.integers(0, 2**32), st.booleans(), st.sampled_from([0, 100, 300, 1000, 4096]))
 def test_header_caches_never_return_stale_headers(seed: int, huffman: bool, size: int) -> None:
-    """Makes hundreds of calls with timeouts, so that the entry IDs wrap around more than once."""
+    """Makes hundreds of calls with timeouts, so that the table is replaced several times."""
     rng = random.Random(seed)
     encoder = Encoder()
     ours = decoder()
@@ -112,7 +148,7 @@ def test_header_caches_never_return_stale_headers(seed: int, huffman: bool, size
         fields.append(("grpc-timeout", f"{rng.randint(0, 99999)}m", rng.random() < 0.2))
         fields += [(f"x-{rng.randint(0, 2)}", str(rng.randint(0, 2)))] * rng.randint(0, 1)
         block = encoder.encode(fields, huffman=huffman)
-        head = ours.decode(block).head
+        head = (ours.route_cache.get(block) or ours.decode(block)).head
         expected = dict(theirs.decode(block, raw=True))
         assert head.timeout == pytest.approx(int(expected.pop(b"grpc-timeout")[:-1]) / 1000)
         assert head.path == expected[b":path"]
