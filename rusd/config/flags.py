@@ -196,7 +196,10 @@ class Config(NamedTuple):
         UINT32, "4294967295", "maximum number of open streams per client connection"
     )
     grpc_keepalive_min_time: float = _member_flag(
-        SECONDS, "5s", "minimum interval between a client's keepalive pings"
+        SECONDS,
+        "5s",
+        "minimum interval between a client's keepalive pings; as in etcd, not enforced on a TLS "
+        "port that also serves HTTP",
     )
     grpc_keepalive_interval: float = _member_flag(
         SECONDS, "2h", "idle time after which the server pings a client; 0 disables pings"

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from collections.abc import Sequence
+from dataclasses import replace
 from enum import Flag, auto
 from functools import partial
 from socket import socket
@@ -323,7 +324,11 @@ class _ProtocolSniffer(asyncio.Protocol):
             return False
         if http2:
             data = data[len(PREFACE) :]
-            protocol = Http2Connection(server.dispatcher, router, server, server.limits, server.log)
+            limits = server.limits
+            if ListenerProtocols.HTTP in detected:
+                # etcd serves such a connection with net/http, which has no ping policy.
+                limits = replace(limits, keepalive_min_time=0.0)
+            protocol = Http2Connection(server.dispatcher, router, server, limits, server.log)
         else:
             protocol = Http1Connection(
                 server.http_handler,

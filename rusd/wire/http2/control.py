@@ -138,7 +138,6 @@ class ControlFrameHandler:
         initial_window = outbound.initial_window
         max_frame = outbound.max_frame_bytes
         for identifier, value in unpack_setting(payload):
-            # No response uses HPACK's dynamic table, so the client's size for it does not matter.
             if identifier == Setting.ENABLE_PUSH and value > 1:
                 raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, "bad SETTINGS_ENABLE_PUSH")
             if identifier == Setting.MAX_FRAME_SIZE:
@@ -152,6 +151,8 @@ class ControlFrameHandler:
                     text = "bad SETTINGS_INITIAL_WINDOW_SIZE"
                     raise Http2ConnectionError(ErrorCode.FLOW_CONTROL_ERROR, text)
                 initial_window = value
+            elif identifier == Setting.HEADER_TABLE_SIZE:
+                outbound.limit_header_table(value)
         # Send the ACK first. The client applies the old window until it reads the ACK, and DATA
         # allowed by the new window could overflow the old one.
         outbound.write(encode_frame(SETTINGS, ACK, 0), size=0)

@@ -37,6 +37,9 @@ _WRITELINES_MIN_MEAN_CHUNK_BYTES: Final = 1 << 10
 """The average chunk size above which a large flush (over `_WRITELINES_MIN_BYTES`) uses
 `transport.writelines`. Smaller chunks are faster to join and send with one `write`.
 """
+_DEFAULT_HEADER_TABLE_BYTES: Final = 4096
+_EMPTY_TABLE_UPDATE: Final = b"\x20"
+"""Sets the size of HPACK's dynamic table to 0 (RFC 7541 section 6.3). No response uses it."""
 
 
 def _noop(*_: object) -> None:
@@ -77,7 +80,9 @@ class OutboundFlow:
         self.max_fast_path_bytes = min(self.max_frame_bytes, self.initial_window)
         """The largest gRPC message, including its length prefix, that can be sent as a unary
         response without queueing: it fits in one frame and in a new stream's flow-control window.
+        It is 0 while a table size update is due, which only `write_headers` sends.
         """
+        self._is_table_update_due = False
         self.write_paused = False
         """Whether the transport's buffer is over its high-water mark, so that DATA stays queued."""
         self.queued_bytes = 0
@@ -170,6 +175,10 @@ class OutboundFlow:
         """Buffers a HEADERS frame with the encoded headers `block`. The block must fit in one
         frame, which holds for gRPC responses because long status messages are truncated.
         """
+        if self._is_table_update_due:
+            block = _EMPTY_TABLE_UPDATE + block
+            self._is_table_update_due = False
+            self._update_fast_path()
         assert len(block) <= MAX_FRAME_BYTES
         self._header_blocks_sent += 1
         head = encode_frame_header(len(block), HEADERS, END_HEADERS | flags, stream_id)
@@ -251,6 +260,19 @@ class OutboundFlow:
         stream.send_window = window
         self.send_queued(stream)
 
+    def limit_header_table(self, size_bytes: int) -> None:
+        """Applies the peer's SETTINGS_HEADER_TABLE_SIZE. After a reduction, the next header block
+        must begin with a table size update (RFC 9113 section 4.3.1).
+        """
+        if size_bytes < _DEFAULT_HEADER_TABLE_BYTES:
+            self._is_table_update_due = True
+            self._update_fast_path()
+
+    def _update_fast_path(self) -> None:
+        self.max_fast_path_bytes = (
+            0 if self._is_table_update_due else min(self.max_frame_bytes, self.initial_window)
+        )
+
     def apply_settings(
         self, initial_window: int, max_frame: int, streams: Iterable[Stream]
     ) -> None:
@@ -260,7 +282,7 @@ class OutboundFlow:
         change = initial_window - self.initial_window
         self.initial_window = initial_window
         self.max_frame_bytes = min(max_frame, self.MAX_SENT_FRAME_BYTES)
-        self.max_fast_path_bytes = min(self.max_frame_bytes, initial_window)
+        self._update_fast_path()
         if not change:
             return
         for stream in streams:

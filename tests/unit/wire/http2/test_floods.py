@@ -1,13 +1,20 @@
 """Abusive clients against each limit that keeps one client from monopolising the server."""
 
+import ssl
 import time
+from pathlib import Path
 
 import pytest
 
+from cluster.tls.authority import CertificateAuthority
+from rusd.config import load
+from rusd.runtime.log import NULL_LOGGER
+from rusd.tls.endpoint import setup_client_tls
 from rusd.wire.grpc import Code
 from rusd.wire.http2 import frames
 from rusd.wire.http2.frames import ErrorCode, Setting
-from rusd.wire.server import ServerLimits
+from rusd.wire.server import ListenerProtocols, ServerLimits
+from tests.support.tls.certificates import CertificateDirectory
 from tests.support.wire.harness import RawClient, RunningServer, prefixed, serving
 from tests.support.wire.http2.in_memory import InMemoryConnection, run_pending
 
@@ -237,3 +244,28 @@ def test_large_messages_are_admitted_one_at_a_time() -> None:
         while remaining:
             frame = client.read_until(lambda f: f.kind == frames.HEADERS and bool(f.flags & 1))
             remaining.remove(frame.stream_id)
+
+
+@pytest.mark.parametrize("protocols", [ListenerProtocols.ALL, ListenerProtocols.GRPC])
+def test_tls_port_has_a_ping_policy_unless_it_serves_http(
+    tmp_path: Path, protocols: ListenerProtocols
+) -> None:
+    certs = CertificateDirectory(tmp_path, CertificateAuthority.create("test CA"))
+    flags = [
+        "--listen-client-urls=https://127.0.0.1:0",
+        "--advertise-client-urls=https://127.0.0.1:1",
+        f"--cert-file={certs.path('server.crt')}",
+        f"--key-file={certs.path('server.key')}",
+    ]
+    context = ssl.create_default_context(cafile=certs.path("ca.crt"))
+    with serving() as running:
+        acceptor = running.run(lambda: setup_client_tls(load(flags, {}), NULL_LOGGER))
+        listen = running.server.listen("127.0.0.1", 0, acceptor.wrap, protocols=protocols)
+        running.start(listen).result()
+        with RawClient(running.server.addresses[-1][1], greet=False) as client:
+            client.socket = context.wrap_socket(client.socket, server_hostname="localhost")
+            client.send(frames.PREFACE, frames.encode_settings({}))
+            for _ in range(4):
+                client.sync_or_goaway()
+            is_closed = client.received[-1].kind == frames.GOAWAY
+            assert is_closed == (protocols is ListenerProtocols.GRPC)
