@@ -666,6 +666,8 @@ class WatchHub:
         try:
             if pending and revision <= self._dispatched_revision:
                 batch = yield from self._event_history.batch_at(revision, self._dispatched_revision)
+                # Any other batch would move the watchers backwards, or past their events.
+                assert batch.first_revision <= revision <= batch.last_revision
                 if len(watchers) > 1:
                     yield from batch.index_by_key()
                 while pending and not sink.congested:

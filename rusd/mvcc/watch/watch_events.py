@@ -393,6 +393,12 @@ class EventHistory:
             return False
         if revision >= state.oldest_complete_revision:
             return True
+        return self._is_cached(revision)
+
+    def _is_cached(self, revision: int) -> bool:
+        # The cache may end before the current revision: nothing is added while there is no watcher.
+        if revision >= self._next_revision:
+            return False
         if self._recent_batches:
             return self._recent_batches[0].first_revision <= revision
         return bool(self._newest_txns) and oldest_revision(self._newest_txns) <= revision
@@ -404,11 +410,11 @@ class EventHistory:
         A read from the backend yields to the event loop, and goes no further than the revision
         `last`.
         """
-        if self._newest_txns and oldest_revision(self._newest_txns) <= revision:
-            if self._newest_batch is None:
-                self._newest_batch = self._make_batch(self._newest_txns[:])
-            return self._newest_batch
-        if self._recent_batches and self._recent_batches[0].first_revision <= revision:
+        if self._is_cached(revision):
+            if self._newest_txns and oldest_revision(self._newest_txns) <= revision:
+                if self._newest_batch is None:
+                    self._newest_batch = self._make_batch(self._newest_txns[:])
+                return self._newest_batch
             position = bisect_right(
                 self._recent_batches, revision, key=lambda batch: batch.first_revision
             )

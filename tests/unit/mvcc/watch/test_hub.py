@@ -656,3 +656,27 @@ async def test_snapshot_in_the_middle_of_an_entry_skips_no_event(tmp_path: Path)
         site.write_and_compact()
         await until(site.is_compacted, "the compaction")
         assert [revision for revision, _ in sink.received[site.watcher]] == [32, 33, 34]
+
+
+@pytest.mark.parametrize("skipped", [0, 2])
+async def test_watcher_starts_at_its_revision_after_the_last_one_left_during_a_bulk_delete(
+    tmp_path: Path, skipped: int
+) -> None:
+    with closing(KeyspaceHarness(tmp_path)) as harness:
+        sink = RecordingSink()
+        site = CompactingHub(harness, sink)
+        harness.execute(DeleteRangeRequest(key=b"a2", range_end=b"a5"))
+        harness.keyspace.write()
+        site.hub.notify()
+        assert site.hub.is_broadcasting
+        site.hub.remove(site.watcher)
+        await until(lambda: not site.hub.is_broadcasting, "the broadcast")
+        first = harness.keyspace.revision + 1 + skipped
+        for _ in range(5):
+            harness.execute(PutRequest(key=b"k"))
+        harness.keyspace.write()
+        watcher = Watcher(2, site.watcher.event_filter, first, sink)
+        site.hub.add(watcher)
+        await until(lambda: watcher.synced, "the watcher catches up")
+        revisions = [revision for revision, _ in sink.received[watcher]]
+        assert revisions == list(range(first, harness.keyspace.revision + 1))
