@@ -254,7 +254,9 @@ class LeaseExpirer:
         )
         for batch in batched(reduced, _MAX_CHECKPOINTS_PER_REQUEST):
             checkpoints = [
-                LeaseCheckpoint(ID=lease.id, remaining_TTL=remaining_ttl)
+                LeaseCheckpoint(
+                    ID=lease.id, remaining_TTL=remaining_ttl, grant_index=lease.grant_index
+                )
                 for lease, remaining_ttl in batch
             ]
             if self._propose_checkpoints(checkpoints, MEMBER_CALLER):

@@ -383,12 +383,14 @@ class LeaseRevokeResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ...) -> None: ...
 
 class LeaseCheckpoint(_message.Message):
-    __slots__ = ("ID", "remaining_TTL")
+    __slots__ = ("ID", "remaining_TTL", "grant_index")
     ID_FIELD_NUMBER: _ClassVar[int]
     REMAINING_TTL_FIELD_NUMBER: _ClassVar[int]
+    GRANT_INDEX_FIELD_NUMBER: _ClassVar[int]
     ID: int
     remaining_TTL: int
-    def __init__(self, ID: _Optional[int] = ..., remaining_TTL: _Optional[int] = ...) -> None: ...
+    grant_index: int
+    def __init__(self, ID: _Optional[int] = ..., remaining_TTL: _Optional[int] = ..., grant_index: _Optional[int] = ...) -> None: ...
 
 class LeaseCheckpointRequest(_message.Message):
     __slots__ = ("checkpoints",)

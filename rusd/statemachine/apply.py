@@ -662,6 +662,12 @@ class Applier:
 
     def _lease_checkpoint(self, request: LeaseCheckpointRequest) -> WriteResult:
         for checkpoint in request.checkpoints:
+            if (
+                checkpoint.remaining_TTL
+                and checkpoint.ID in self.lessor
+                and checkpoint.grant_index != self.lessor.get(checkpoint.ID).grant_index
+            ):
+                continue  # it was meant for a revoked lease, whose ID has been granted again
             self.lessor.checkpoint(checkpoint.ID, checkpoint.remaining_TTL)
             self._store_lease(checkpoint.ID)
         return self.keyspace.revision, b""

@@ -182,7 +182,10 @@ class Authorizer:
                 check(identity, WRITE, key, b"")
             if len(self._lease_checks) >= _MAX_CACHED_LEASE_CHECKS:
                 self._lease_checks.clear()
-            cached = self._lease_checks[cache_key] = _LeaseWriteCheck(revision, lease.attach_count)
+            cached = _LeaseWriteCheck(revision, lease.attach_count)
+            # Without auth nothing was checked, and enabling it keeps the auth revision.
+            if self.store.enabled:
+                self._lease_checks[cache_key] = cached
         return cached
 
 

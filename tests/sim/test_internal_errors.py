@@ -227,7 +227,9 @@ def requests_of_every_kind(lessor: Lessor) -> Iterator[tuple[int, bytes]]:
     for number in range(3, 9):
         yield RequestKind.PUT, put(b"k%d" % number, lease=7 + number % 3).SerializeToString()
     yield RequestKind.PUT, put(b"k3", prev_kv=True, ignore_lease=True).SerializeToString()
-    checkpoint = LeaseCheckpointRequest(checkpoints=[LeaseCheckpoint(ID=8, remaining_TTL=9)])
+    checkpoint = LeaseCheckpointRequest(
+        checkpoints=[LeaseCheckpoint(ID=8, remaining_TTL=9, grant_index=lessor.get(8).grant_index)]
+    )
     yield RequestKind.LEASE_CHECKPOINT, checkpoint.SerializeToString()
     nested = TxnRequest(success=[op(request_put=put(b"n", lease=9))])
     writes = TxnRequest(

@@ -82,7 +82,8 @@ def apply_random_requests(site: SnapshotPeer, rng: random.Random, steps: int = 1
             case _:
                 site.apply((RequestKind.PUT, put().SerializeToString()))
     for lease in site.applier.lessor.ids()[:2]:
-        checkpoint = LeaseCheckpoint(ID=lease, remaining_TTL=1)
+        grant_index = site.applier.lessor.get(lease).grant_index
+        checkpoint = LeaseCheckpoint(ID=lease, remaining_TTL=1, grant_index=grant_index)
         checkpoint_request = LeaseCheckpointRequest(checkpoints=[checkpoint])
         site.apply((RequestKind.LEASE_CHECKPOINT, checkpoint_request.SerializeToString()))
     alarm = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=9, alarm=NOSPACE)

@@ -195,3 +195,15 @@ async def test_keep_alive_queued_during_stall_is_served_by_a_sole_member(tmp_pat
         handler.message(LeaseKeepAliveRequest(ID=1).SerializeToString())
         await until(lambda: stream.sent, "the member responds")
         assert LeaseKeepAliveResponse.FromString(stream.sent[0]).TTL == 2
+
+
+async def test_checkpoint_does_not_shorten_later_lease_with_same_id(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        for lease in (1, 2):
+            await grant_lease(member, lease, 100)
+        member.clock.now += 90
+        member.submit(RequestKind.LEASE_REVOKE, LeaseRevokeRequest(ID=1))
+        member.submit(RequestKind.LEASE_GRANT, LeaseGrantRequest(ID=1, TTL=100))
+        member.consensus.lease_expirer.checkpoint_before_transfer()
+        await member.proposer.wait_idle()
+        assert [member.lessor.get(lease).remaining_ttl for lease in (1, 2)] == [100, 10]

@@ -444,3 +444,13 @@ async def test_cached_check_does_not_cover_a_lease_granted_again_in_its_entry(
         await client.wait_response()
         response = await users.request("both", RequestKind.LEASE_REVOKE, revoke)
         assert response == errors.PERMISSION_DENIED
+
+
+def test_lease_check_without_auth_permits_nothing_once_auth_is_on() -> None:
+    store, lessor, authorizer = new_authorizer(one=b"")
+    lessor.attach(7, b"secret")
+    store.enabled = False
+    authorizer.check_lease_write(store.identity("one"), 7)
+    store.enabled = True
+    with pytest.raises(PermissionDeniedError):
+        authorizer.check_lease_write(store.identity("one"), 7)
