@@ -84,25 +84,33 @@ def memory_limit_bytes(
 ) -> int:
     """Returns the bytes of memory that this process may use: the machine's RAM, or the lowest limit
     of its cgroup and that one's parents. `membership` names the cgroup, below `mount`.
+
+    `memory.high` counts, because the kernel all but stops a process above it. Raises OSError.
     """
     limits = [os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")]
     with suppress(ValueError):
         for line in _read_or_empty(membership).splitlines():
             _, controllers, path = line.split(":", 2)
             if controllers in ("", "memory"):
-                name = "memory.limit_in_bytes" if controllers else "memory.max"
+                names = ["memory.limit_in_bytes"] if controllers else ["memory.max", "memory.high"]
                 # In a container, the path may be the host's. The container's cgroup is then the
                 # root, which is the last of the parents.
                 own = Path(path.lstrip("/"))
-                files = [mount / controllers / each / name for each in (own, *own.parents)]
+                files = [
+                    mount / controllers / each / name
+                    for each in (own, *own.parents)
+                    for name in names
+                ]
                 limits += [int(text) for text in map(_read_or_empty, files) if text.isdecimal()]
-    return min(limits)
+    return min(filter(None, limits))
 
 
 def resident_bytes() -> int:
-    """Returns the resident memory of this process, or 0 without Linux."""
-    fields = _read_or_empty(Path("/proc/self/statm")).split()
-    return int(fields[1]) * os.sysconf("SC_PAGE_SIZE") if fields else 0
+    """Returns the resident memory of this process, or 0 if it is unknown."""
+    try:
+        return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+    except OSError:
+        return 0
 
 
 def trim_heap(max_resident_bytes: int) -> None:
@@ -117,7 +125,7 @@ def trim_heap(max_resident_bytes: int) -> None:
 def _read_or_empty(path: Path) -> str:
     try:
         return path.read_text().strip()
-    except OSError:
+    except (FileNotFoundError, PermissionError):  # this system has no such file, or hides it
         return ""
 
 
@@ -162,14 +170,8 @@ def write(fd: int, data: bytes, offset: int) -> None:
 def write_synced(fd: int, data: bytes, offset: int) -> None:
     """Writes all of `data` at `offset`, and returns once it is durable. Raises OSError.
 
-    On Linux this is one system call, because a thread would wait for the GIL between two.
+    `RWF_DSYNC` would save a system call, but 9p and uncached FUSE accept and ignore that flag.
     """
-    try:  # `_if_supported` would hold the GIL for another microsecond in each fsync
-        if hasattr(os, "RWF_DSYNC") and os.pwritev(fd, (data,), offset, os.RWF_DSYNC) == len(data):
-            return
-    except OSError as error:
-        if error.errno not in _UNSUPPORTED_ERRNOS:
-            raise
     write(fd, data, offset)
     sync_data(fd)
 

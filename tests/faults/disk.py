@@ -17,12 +17,10 @@ from tests.support.requirements import require_program
 
 _SHORT: Final = -1
 _CRASH: Final = -2
-_ADDING_CALLS: Final = (
-    "create", "write", "write-synced", "sync", "allocate", "rename", "link", "mkdir",
-)  # fmt: skip
+_ADDING_CALLS: Final = ("create", "write", "sync", "allocate", "rename", "link", "mkdir")
 _CHANGING_CALLS: Final = (*_ADDING_CALLS, "truncate", "remove")
 _READING_CALLS: Final = ("open", "stat", "list", "read", "lock", "prefetch", "seek-data")
-_OPTIONAL_CALLS: Final = ("write-synced", "allocate", "link", "prefetch", "seek-data")
+_OPTIONAL_CALLS: Final = ("allocate", "link", "prefetch", "seek-data")
 _VARYING_PART: Final = re.compile(r"(?<=[/.-])[0-9a-fTZ-]*\d[0-9a-fTZ-]*|(?<=/tmp)\w{8}")
 """Numbers, times and random parts of file names, which differ between two runs."""
 
@@ -62,7 +60,7 @@ FAULTS: Final = {
             ("EIO", errno.EIO, _READING_CALLS + _CHANGING_CALLS),
             ("ENOSPC", errno.ENOSPC, _ADDING_CALLS),
             ("EMFILE", errno.EMFILE, ("open", "create")),
-            ("short", _SHORT, ("read", "write", "write-synced")),
+            ("short", _SHORT, ("read", "write")),
             ("unsupported", errno.ENOTSUP, _OPTIONAL_CALLS),
         )
         for is_lasting in (False, True)

@@ -23,7 +23,6 @@
 #include <sys/mman.h>
 #include <sys/sendfile.h>
 #include <sys/stat.h>
-#include <sys/uio.h>
 #include <unistd.h>
 
 /* An effect is one of these, or an errno. */
@@ -85,8 +84,8 @@ static int begin(const char *call, int fd, const char *name) {
     return control->effect;
 }
 
-/* Makes `size` bytes at `offset` of a file durable, or with a `size` of -1 a whole file or directory. */
-static void persist(int fd, off_t offset, ssize_t size) {
+/* Makes a file or directory durable. Only fsync and fdatasync do so on every file system. */
+static void persist(int fd) {
     is_inside = 1;
     int synced = open_in_home("synced", O_RDONLY);
     flock(synced, LOCK_EX);
@@ -95,8 +94,7 @@ static void persist(int fd, off_t offset, ssize_t size) {
     fstat(fd, &status);
     snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
     snprintf(inode, sizeof inode, "%lu", status.st_ino);
-    int flags = O_WRONLY | O_CREAT | O_CLOEXEC;
-    int copy = openat(synced, size < 0 ? "next" : inode, size < 0 ? flags | O_TRUNC : flags, 0600);
+    int copy = openat(synced, "next", O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0600);
     if (S_ISDIR(status.st_mode)) {
         DIR *directory = opendir(link);
         for (struct dirent *entry; directory && (entry = readdir(directory));)
@@ -104,12 +102,11 @@ static void persist(int fd, off_t offset, ssize_t size) {
         if (directory) closedir(directory);
     } else {
         int source = open(link, O_RDONLY | O_CLOEXEC);
-        lseek(copy, offset, SEEK_SET);
-        if (sendfile(copy, source, &offset, size < 0 ? status.st_size : size) < 0) abort();
+        if (sendfile(copy, source, NULL, status.st_size) < 0) abort();
         close(source);
     }
     close(copy);
-    if (size < 0) renameat(synced, "next", synced, inode);
+    renameat(synced, "next", synced, inode);
     flock(synced, LOCK_UN);
     close(synced);
     is_inside = 0;
@@ -137,7 +134,7 @@ static void persist(int fd, off_t offset, ssize_t size) {
 #define AT(name, call) PLAIN(name, call, a, b)
 #define SHORTENED(size) (effect == SHORT ? (size + 1) / 2 : size)
 #define TRANSFER(name, call) WRAP(long, name, ANY, (a, b, SHORTENED(c), d, e), call, a, NULL, -1, )
-#define SYNC(name) WRAP(int, name, (int fd), (fd), "sync", fd, NULL, -1, if (!result) persist(fd, 0, -1))
+#define SYNC(name) WRAP(int, name, (int fd), (fd), "sync", fd, NULL, -1, if (!result) persist(fd))
 #define OPEN(flags) ((flags) & O_CREAT ? "create" : "open")
 
 BY_PATH(open, OPEN(b)) BY_PATH(open64, OPEN(b)) BY_PATH(__open64_2, "open") AT(openat64, OPEN(c))
@@ -162,7 +159,3 @@ WRAP(void *, readdir64, (DIR *entries), (entries), "list", dirfd(entries), NULL,
 /* RocksDB reads CURRENT and the MANIFEST through stdio. */
 WRAP(size_t, fread_unlocked, (void *data, size_t size, size_t count, FILE *file),
      (data, size, count, file), "read", fileno(file), NULL, (file->_flags |= _IO_ERR_SEEN, 0), )
-WRAP(ssize_t, pwritev64v2, (int fd, struct iovec *parts, int count, off_t offset, int flags),
-     (fd, effect == SHORT ? &(struct iovec){parts->iov_base, SHORTENED(parts->iov_len)} : parts,
-      effect == SHORT ? 1 : count, offset, flags),
-     "write-synced", fd, NULL, -1, if (result > 0 && flags & RWF_DSYNC) persist(fd, offset, result))

@@ -57,7 +57,7 @@ def slow_fsync_prefix(delay_ms: int) -> tuple[str, ...]:
     """Returns a command prefix that adds `delay_ms` to every fsync of etcd or rusd."""
     if not delay_ms:
         return ()
-    calls = "fsync,fdatasync,pwritev2"
+    calls = "fsync,fdatasync"
     options = ("-D", "-fqq", "--seccomp-bpf", "-o/dev/null", f"-etrace={calls}")
     return require_program("strace"), *options, f"-einject={calls}:delay_enter={delay_ms}ms"
 

@@ -9,7 +9,7 @@ import os
 import struct
 
 for name in (
-    *("RWF_DSYNC", "SCHED_IDLE", "fdatasync", "pidfd_open"),
+    *("SCHED_IDLE", "fdatasync", "pidfd_open"),
     *("posix_fallocate", "sched_getaffinity"),
 ):
     vars(os).pop(name, None)  # portable builds of Python lack some of them already

@@ -8,7 +8,7 @@ import pytest
 
 from rusd.runtime import syscalls
 
-LINUX_ONLY_NAMES = ("RWF_DSYNC", "fdatasync", "posix_fallocate", "sched_getaffinity")
+LINUX_ONLY_NAMES = ("fdatasync", "posix_fallocate", "sched_getaffinity")
 UNSUPPORTED_COMMAND = 9999
 """An fcntl command that no file supports."""
 
@@ -44,7 +44,6 @@ def test_write_synced_completes_and_syncs_a_short_write(
     pwrite = os.pwrite
     synced = list[int]()
     monkeypatch.setattr(os, "pwrite", lambda fd, data, at: pwrite(fd, data[:7], at))
-    monkeypatch.setattr(os, "pwritev", lambda fd, data, at, _: pwrite(fd, data[0][:7], at))
     monkeypatch.setattr(syscalls, "sync_data", synced.append)
     fd = os.open(tmp_path / "file", os.O_CREAT | os.O_RDWR)
     syscalls.write_synced(fd, bytes(range(100)), 5)
@@ -76,6 +75,7 @@ def test_sync_uses_fullfsync_and_falls_back_to_fsync(
     [
         ("0::/slice/service", "slice/service/memory.max"),
         ("0::/slice/service", "slice/memory.max"),
+        ("0::/slice/service", "slice/service/memory.high"),
         ("0::/path/of/the/host", "memory.max"),
         ("4:memory:/slice/service", "memory/slice/memory.limit_in_bytes"),
     ],
@@ -90,3 +90,10 @@ def test_memory_limit_is_the_lowest_of_the_cgroup_and_its_parents(
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{limit}\n")
     assert syscalls.memory_limit_bytes(membership, tmp_path) == 4096
+
+
+def test_unreadable_memory_limit_is_not_taken_for_none(tmp_path: Path) -> None:
+    (tmp_path / "cgroup").write_text("0::/\n")
+    (tmp_path / "memory.max").mkdir()
+    with pytest.raises(IsADirectoryError):
+        syscalls.memory_limit_bytes(tmp_path / "cgroup", tmp_path)

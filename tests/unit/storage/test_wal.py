@@ -3,7 +3,7 @@
 import os
 import random
 import shutil
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
@@ -21,7 +21,6 @@ from rusd.storage.wal import SnapshotRecord, Wal
 from tests.support.members import wait_for
 
 SECTOR_BYTES = 512
-HAS_SYNCED_WRITE = hasattr(os, "RWF_DSYNC")
 """Whether one system call writes and syncs, as on Linux."""
 
 
@@ -310,7 +309,7 @@ def test_wal_rejects_appends_after_io_error(
     """A successful fsync after a failed one does not prove that the earlier data is on disk."""
     fail: Callable[..., None] = lambda *_: raise_io_error(0)  # noqa: E731
     log = Wal(tmp_path, syscalls.write_synced if sync else syscalls.write)
-    monkeypatch.setattr(os, "pwritev" if sync and HAS_SYNCED_WRITE else "pwrite", fail)
+    monkeypatch.setattr(syscalls if sync else os, "sync_data" if sync else "pwrite", fail)
     with pytest.raises(OSError, match="Input/output error"):
         log.append([Entry(1, 1, b"a")])
     monkeypatch.undo()
@@ -353,19 +352,12 @@ def test_segment_roll_on_full_disk_keeps_pending_entries(
     log.close()
 
 
-@pytest.mark.skipif(not HAS_SYNCED_WRITE, reason="only Linux writes and syncs in one call")
-def test_wal_syncs_pending_writes_atomically_in_one_call(
+def test_wal_syncs_pending_writes_atomically_with_one_fdatasync(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    syncs: list[int] = []
-    pwritev = os.pwritev
-
-    def counted(fd: int, data: Sequence[bytes], offset: int, flags: int) -> int:
-        syncs.append(flags)
-        return pwritev(fd, data, offset, flags)
-
-    monkeypatch.setattr(os, "pwritev", counted)
     log = Wal(tmp_path / "log")
+    syncs: list[int] = []
+    monkeypatch.setattr(syscalls, "sync_data", syncs.append)
     log.append([Entry(1, 1, b"a"), Entry(1, 2, b"replaced"), Entry(1, 3, b"replaced")])
     log.write([Entry(1, 4, b"replaced")])
     log.write([Entry(2, 2, b"b")], HardState(2, 7, 1))
@@ -374,7 +366,7 @@ def test_wal_syncs_pending_writes_atomically_in_one_call(
     shutil.copytree(tmp_path / "log", tmp_path / "before")
     log.sync()
     log.sync()
-    assert syncs == [os.RWF_DSYNC] * 2
+    assert len(syncs) == 2
     expected = [Entry(1, 1, b"a"), Entry(2, 2, b"b")]
     assert (read_entries(log), log.last_index) == (expected, 2)
     assert log.hard_state == HardState(2, 7, 2)

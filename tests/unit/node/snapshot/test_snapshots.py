@@ -324,7 +324,7 @@ async def test_snapshot_install_is_atomic_across_crashes(tmp_path: Path, behind:
     """This holds even if the replaced log extends beyond the snapshot's index."""
     steps = [
         (syscalls, "sync"),
-        (os, "pwritev"),
+        (syscalls, "sync_data"),
         (os, "pwrite"),
         (os, "ftruncate"),
         (syscalls, "allocate"),
