@@ -51,7 +51,7 @@ class TlsAcceptor:
         limits: HandshakeLimits,
     ) -> None:
         self._endpoint = endpoint
-        self._contexts = contexts
+        self.contexts = contexts
         self.verifier = verifier
         self._common_name_is_user = common_name_is_user
         self._log = log
@@ -73,7 +73,7 @@ class TlsAcceptor:
         """
         on_handshake_done = partial(self._on_handshake_done, factory, rejection)
         return lambda: TlsTransport(
-            self._contexts.get(), self._on_connected, on_handshake_done, scheduler=self._scheduler
+            self.contexts.get(), self._on_connected, on_handshake_done, scheduler=self._scheduler
         )
 
     def _schedule_run(self) -> None:

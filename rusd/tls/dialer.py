@@ -22,7 +22,7 @@ class TlsDialer:
         """`contexts` supplies the current SSL context. If `server_name` is given, a server's
         certificate must be valid for that name instead of the dialed host.
         """
-        self._contexts = contexts
+        self.contexts = contexts
         self.verifier = verifier
         self._server_name = server_name
 
@@ -30,7 +30,7 @@ class TlsDialer:
         """Returns a dialer with the same settings that requires certificates valid for
         `server_name`.
         """
-        return TlsDialer(self._contexts, self.verifier, server_name)
+        return TlsDialer(self.contexts, self.verifier, server_name)
 
     async def connect(
         self,
@@ -58,7 +58,7 @@ class TlsDialer:
             if not handshake_result.done():
                 handshake_result.set_result(error)
 
-        context = self._contexts.get()
+        context = self.contexts.get()
         server_name = self._server_name or ("localhost" if is_unix_socket_path(host) else host)
         address = address or host
         target = join_host_port(address, port)

@@ -1,7 +1,7 @@
 """Warns before this member's certificates expire."""
 
 import asyncio
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from datetime import UTC, datetime
 from typing import Final
 
@@ -18,13 +18,17 @@ class CertExpiryMonitor:
     soon.
     """
 
-    def __init__(self, files: Iterable[str], log: Logger) -> None:
+    def __init__(
+        self, files: Iterable[str], reload_errors: Callable[[], list[str]], log: Logger
+    ) -> None:
         """Reads the expiry times of the certificate `files`, and starts the daily check. Raises
-        TlsError if a file cannot be read.
+        TlsError if a file cannot be read. `reload_errors` is that of `TlsEndpoints`.
         """
         self._files = sorted({*files} - {""})
         self._log = log
         self._expiry_times = FileReloader(self._read_expiry_times, self._files, log)
+        self._reload_errors = reload_errors
+        self._loaded_times = self._expiry_times.get()
         self._warn_daily()
 
     def _read_expiry_times(self) -> dict[tuple[str, ...], float]:
@@ -35,9 +39,13 @@ class CertExpiryMonitor:
 
     def expiry_times(self) -> dict[tuple[str, ...], float]:
         """Returns each certificate's expiry as a Unix timestamp, keyed by a 1-tuple of its file
-        path.
+        path. A renewal counts only once it is in use.
         """
-        return self._expiry_times.get()
+        times = self._expiry_times.get()
+        if self._reload_errors():
+            return {file: min(times[file], loaded) for file, loaded in self._loaded_times.items()}
+        self._loaded_times = times
+        return times
 
     def expiring(self) -> Iterator[tuple[str, bool]]:
         """Yields (warning message, whether it has already expired) for each certificate that has

@@ -45,6 +45,17 @@ class TlsEndpoints(NamedTuple):
         stores = [each.verifier.trust for each in (self.clients, self.dialer) if each is not None]
         return list(dict.fromkeys(problem for store in stores for problem in store.problems()))
 
+    def reload_errors(self) -> list[str]:
+        """Returns why changed certificates, keys, CAs or revocation lists are not in use."""
+        errors = (
+            files.reload_error()
+            for each in (self.clients, self.peers, self.dialer)
+            if each is not None
+            for files in (each.contexts, each.verifier.crl)
+            if files is not None
+        )
+        return list(dict.fromkeys(filter(None, errors)))
+
     def stop(self) -> None:
         """Aborts all pending handshakes."""
         for acceptor in (self.clients, self.peers):
@@ -71,8 +82,6 @@ def setup_tls(config: Config, log: Logger) -> TlsEndpoints:
 
     validate_tls_flags(config)
     files = config.cert_file, config.client_cert_file, config.peer_cert_file
-    clients = setup_client_tls(config, log)
-    peers = setup_peer_tls(config, log)
-    return TlsEndpoints(
-        clients, *peers, CertExpiryMonitor((*files, config.peer_client_cert_file), log)
-    )
+    endpoints = TlsEndpoints(setup_client_tls(config, log), *setup_peer_tls(config, log))
+    expiry = CertExpiryMonitor((*files, config.peer_client_cert_file), endpoints.reload_errors, log)
+    return endpoints._replace(expiry=expiry)

@@ -3,6 +3,7 @@
 import datetime
 import os
 from collections.abc import Callable, Sequence
+from time import monotonic
 from typing import Final, Generic, TypeVar
 
 from cryptography import x509
@@ -13,6 +14,7 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 
+from rusd.runtime.backoff import Backoff
 from rusd.runtime.log import Logger
 from rusd.tls.errors import CertificateExpiredError, TlsError
 
@@ -26,13 +28,16 @@ CERTIFICATE_PARSE_ERRORS: Final = (
 """What cryptography raises, at the first use of a field, for a certificate that OpenSSL accepts."""
 
 T = TypeVar("T")
-_FileVersion = tuple[int, int, int, int] | None
+_FileVersion = tuple[int, int, int, int, int] | None
+_RETRY_DELAYS_S: Final = 0.1, 5.0
+"""The first and the longest delay. Checking an RSA key is too slow to repeat at each handshake."""
 
 
 class FileReloader(Generic[T]):
     """Caches an object built from files, and rebuilds it in `get` when one of them has changed.
 
     If the new contents are unusable, the previous object stays in use and the error is logged once.
+    Later calls try again, because the cause may be elsewhere, such as a lack of file descriptors.
     """
 
     def __init__(
@@ -52,6 +57,9 @@ class FileReloader(Generic[T]):
         self._files = files
         self._log = log
         self._file_versions = self._stat_files()
+        self._error = ""
+        self._backoff = Backoff(*_RETRY_DELAYS_S)
+        self._retry_at = 0.0
         try:
             self._current = build()
         except CertificateExpiredError as error:
@@ -65,16 +73,33 @@ class FileReloader(Generic[T]):
         versions = self._stat_files()
         if versions != self._file_versions:
             self._file_versions = versions
-            try:
-                self._current = self._build()
-                self._log.info("loaded changed TLS files", files=list(self._files))
-            except TlsError as error:
+            self._backoff.reset()
+            self._error = ""
+            self._reload()
+        elif self._error and monotonic() >= self._retry_at:
+            self._reload()
+        return self._current
+
+    def reload_error(self) -> str:
+        """Reloads like `get`. Returns why the files' contents are not in use, or "" if they are."""
+        self.get()
+        return self._error
+
+    def _reload(self) -> None:
+        try:
+            self._current = self._build()
+        except TlsError as error:
+            if str(error) != self._error:
                 self._log.error(
                     "failed to reload changed TLS files; keeping the previous contents",
                     files=list(self._files),
                     error=error,
                 )
-        return self._current
+            self._error = str(error)
+            self._retry_at = monotonic() + next(self._backoff)
+        else:
+            self._error = ""
+            self._log.info("loaded changed TLS files", files=list(self._files))
 
     def _stat_files(self) -> list[_FileVersion]:
         return [_file_version(file) for file in self._files]
@@ -85,7 +110,7 @@ def _file_version(file: str) -> _FileVersion:
         status = os.stat(file)
     except OSError:
         return None
-    return status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns
+    return status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 
 def read_tls_file(file: str) -> bytes:

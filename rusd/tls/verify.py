@@ -52,10 +52,10 @@ class PeerCertVerifier:
         self.trust = TrustStore(settings, log)
         self._resumable_chains: dict[x509.Certificate, list[x509.Certificate]] = {}
         """The verified chains of recent TLS 1.2 clients, by their leaf."""
-        self._crl: FileReloader[x509.CertificateRevocationList] | None = None
+        self.crl: FileReloader[x509.CertificateRevocationList] | None = None
         if settings.crl_file:
             file = settings.crl_file
-            self._crl = FileReloader(lambda: read_crl(file), [file], log)
+            self.crl = FileReloader(lambda: read_crl(file), [file], log)
 
     @property
     def requires_address_check(self) -> bool:
@@ -138,9 +138,9 @@ class PeerCertVerifier:
             raise CertificateRejectedError("client certificate authentication failed")
 
     def _check_revoked(self, connection: ssl.SSLObject) -> None:
-        if self._crl is None:
+        if self.crl is None:
             return
-        revocations = self._crl.get()
+        revocations = self.crl.get()
         for certificate in peer_chain(connection, "unverified"):
             serial = certificate.serial_number
             if revocations.get_revoked_certificate_by_serial_number(serial) is not None:

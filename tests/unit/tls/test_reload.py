@@ -1,6 +1,7 @@
 """Loading certificate and key files: errors name the file, and changes are reloaded."""
 
 import os
+import resource
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ from cryptography.hazmat.primitives.serialization import (
 
 from rusd.tls.errors import TlsError
 from rusd.tls.reload import FileReloader, check_key_pair, read_certificates, read_crl
+from tests.support.members import wait_for
 from tests.support.tls.certificates import CapturedLog, CertificateDirectory
 
 
@@ -154,3 +156,20 @@ def test_reloader_detects_retargeted_symlink(
     link.unlink()
     link.symlink_to(certs.path("server.crt"))
     assert reloaded.get() == "CN=server,O=rusd"
+
+
+def test_reloader_retries_after_a_failure_that_changed_no_file(
+    certs: CertificateDirectory, logs: CapturedLog
+) -> None:
+    file = certs.path("client.crt")
+    reloaded = FileReloader(lambda: subject(file), [file], logs.log)
+    certs.issue("client", "renewed")
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+    try:
+        error = reloaded.reload_error()
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    assert "too many open files" in error
+    wait_for(lambda: reloaded.get() == "CN=renewed,O=rusd", 30, "the renewed certificate")
+    assert not reloaded.reload_error()
