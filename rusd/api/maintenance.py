@@ -13,6 +13,7 @@ from rusd.api.pipeline import MAX_RUNNING_SCANS, Call, Pipeline, Read
 from rusd.api.rpc import Audit, Rpc
 from rusd.maintenance.compactor import Compactor
 from rusd.maintenance.defrag import Defragmenter
+from rusd.maintenance.service_probe import ServiceProbe
 from rusd.maintenance.space_quota import configured_space_quota
 from rusd.mvcc.store.hashing import hash_history, hash_keys
 from rusd.node.divergence import divergence_reason
@@ -52,6 +53,7 @@ class MaintenanceService:
         compactor: Compactor,
         defragmentation: Defragmenter,
         transfer: LeaderTransfer,
+        probe: ServiceProbe,
         quota: int,
     ) -> None:
         """`quota` is the backend size limit in bytes (--quota-backend-bytes), which Status reports.
@@ -68,6 +70,7 @@ class MaintenanceService:
         self._defragmenter = defragmentation
         self._quota_bytes = configured_space_quota(quota)
         self._leader_transfer = transfer
+        self._probe = probe
         self._transfer_tasks = BackgroundTasks()
         self._pipeline = pipeline
         self.hash_durations = Histogram(_HASH_DURATION_BUCKETS_S)
@@ -135,6 +138,8 @@ class MaintenanceService:
         problems = [] if raw.leader else [errors.NO_LEADER.message]
         if replica.disk_full_error is not None:
             problems.append(errors.DISK_FULL.message)
+        if failure := self._probe.failure:
+            problems.append(f"rusd: requests time out: {failure}")
         problems += self._availability.status_errors
         problems += map(divergence_reason, raw.divergences_by_member.values())
         return rpc.StatusResponse(
@@ -169,12 +174,13 @@ class MaintenanceService:
         deactivation.
         """
         for connection, stream, message, request in parse_calls(calls, rpc.AlarmRequest.FromString):
-            if request.action == rpc.AlarmRequest.GET:
-                connection.reply(
-                    stream, self._pipeline.header() + self.encode_alarms(request.alarm)
-                )
-            else:
+            if request.action != rpc.AlarmRequest.GET:
                 self._proposer.propose(RequestKind.ALARM, message, request, connection, stream)
+            elif (alarms := self.encode_alarms(request.alarm)) or not self._probe.failure:
+                connection.reply(stream, self._pipeline.header() + alarms)
+            else:
+                # `etcdctl endpoint health` takes an empty list as proof that a proposal commits.
+                connection.fail(stream, errors.TIMEOUT)
 
     def downgrade(self, calls: list[UnaryCall]) -> None:
         """Rejects etcd's Downgrade RPC, which rusd does not support. To roll back a rusd upgrade,

@@ -21,7 +21,8 @@ class MemoryPool:
         transfers: MemoryBudget,
         responses: ResponseBudget,
     ) -> None:
-        self._plan = plan
+        self.plan = plan
+        """A new plan takes effect at the next `rebalance`."""
         self._stored_bytes = stored_bytes
         self.transfers = transfers
         self._responses = responses
@@ -30,9 +31,9 @@ class MemoryPool:
     def rebalance(self, watcher_bytes: int) -> int:
         """Records the memory that watchers use, and returns how much they may use."""
         stored_bytes = self._stored_bytes()
-        transfer_bytes = self._plan.transfer_bytes(stored_bytes + watcher_bytes)
+        transfer_bytes = self.plan.transfer_bytes(stored_bytes + watcher_bytes)
         if transfer_bytes != self._transfer_bytes:
             self._transfer_bytes = transfer_bytes
             self.transfers.resize(transfer_bytes)
             self._responses.resize(transfer_bytes)
-        return self._plan.watcher_bytes(stored_bytes)
+        return self.plan.watcher_bytes(stored_bytes)

@@ -4,6 +4,7 @@ one member, or finalizes an upgrade.
 
 import asyncio
 import math
+import secrets
 import time
 from collections.abc import Callable, Sequence
 from typing import Final
@@ -14,7 +15,13 @@ from rusd.api.maintenance import MaintenanceService
 from rusd.api.method_permissions import Access
 from rusd.api.rpc import Audit, Rpc
 from rusd.api.snapshot import SnapshotService
-from rusd.maintenance.diagnostics import CLUSTER_CHECKS, DoctorCheck, FindingSource, display_name
+from rusd.maintenance.diagnostics import (
+    CLUSTER_CHECKS,
+    DoctorCheck,
+    FindingSource,
+    display_name,
+    run_checks,
+)
 from rusd.membership.upgrade_finalizer import FinalizationError, UpgradeFinalizer
 from rusd.membership.upgrade_status import newest_version, upgrade_steps
 from rusd.node.election_log import ElectionLog
@@ -66,6 +73,7 @@ class ClusterStatusService:
         self._loop = asyncio.get_running_loop()
         self._started_at = self._loop.time()
         self._started_at_cpu_s = time.thread_time()
+        self._instance_id = secrets.randbits(64)
         self._diagnostics = diagnostics
         self._snapshot_service = snapshot_service
         self._finalizer = finalizer
@@ -160,6 +168,7 @@ class ClusterStatusService:
         local_id = self._membership.local_id
         name = display_name(self._membership.members.get(local_id) or Member(ID=local_id))
         now = self._loop.time()
+        findings, incomplete = run_checks(self._diagnostics)
         report = pb.Report(
             rusd_version=rusd.__version__,
             level=self._finalizer.supported_level,
@@ -168,7 +177,9 @@ class ClusterStatusService:
                 pb.RemediationEvent(time=each.time, text=each.text)
                 for each in self._remediations.recent
             ],
-            findings=[each.to_proto(name) for source in self._diagnostics for each in source()],
+            findings=[each.to_proto(name) for each in findings],
+            incomplete_checks=incomplete,
+            instance_id=self._instance_id,
             checks=[each.value for each in DoctorCheck if each not in CLUSTER_CHECKS],
             time=int(1000 * time.time()),
             last_backup=self._snapshot_service.last_backup_time,

@@ -1,13 +1,13 @@
 """The `rusd doctor` checks that compare members: quorum, alarms, hashes, clocks and backups. They
 work on responses that were already collected, and do no I/O.
 
-A check passes only if all the data that it needs is present. Otherwise it is reported as not
-checked.
+A check passes only if all the data that it needs is present. Otherwise it is reported as unknown.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
+from itertools import combinations, starmap
 from typing import Final
 
 from rusd.maintenance.archive_status import (
@@ -50,7 +50,7 @@ class CheckOutcome(StrEnum):
 
     OK = "ok"
     PROBLEM = "problem"
-    NOT_CHECKED = "not checked"
+    UNKNOWN = "unknown"
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +70,7 @@ class Diagnosis:
         """
         if any(each.check is check for each in self.findings):
             return CheckOutcome.PROBLEM
-        return CheckOutcome.NOT_CHECKED if check in self.incomplete else CheckOutcome.OK
+        return CheckOutcome.UNKNOWN if check in self.incomplete else CheckOutcome.OK
 
 
 def most_complete_view(views: Sequence[MembersResponse]) -> MembersResponse:
@@ -110,13 +110,17 @@ def diagnose(
     incomplete = _incomplete_checks(view, states)
     if len(views) < len(responses):
         incomplete.setdefault(DoctorCheck.HISTORY, "not every endpoint returned a report")
-    findings += _check_cluster_identity(views)
+    if split := list(_check_cluster_identity(views)):
+        findings += split
+        for check in set(DoctorCheck) - {DoctorCheck.ENDPOINTS}:
+            incomplete.setdefault(check, "the endpoints are not one cluster")
     findings += [Finding.from_proto(each) for state in states for each in state.report.findings]
     conflicting = {each.member for each in findings if each.check is DoctorCheck.HISTORY}
     is_one_history = not conflicting and DoctorCheck.HISTORY not in incomplete
-    quorum_findings = list(_check_quorum(view, conflicting))
-    can_commit = all(each.severity is not Severity.CRITICAL for each in quorum_findings)
-    findings += quorum_findings
+    findings += _check_quorum(view, conflicting)
+    can_commit = not any(
+        each.check is DoctorCheck.QUORUM and each.severity is Severity.CRITICAL for each in findings
+    )
     findings += _check_alarms(
         list(views.values()), is_one_history=is_one_history, can_commit=can_commit
     )
@@ -164,8 +168,18 @@ def _responder_state(view: MembersResponse) -> MemberState:
     return next(own, MemberState())
 
 
-def _cluster_identity(view: MembersResponse) -> tuple[int, frozenset[int]]:
-    return view.header.cluster_id, frozenset(each.member.ID for each in view.members)
+def _is_same_cluster(one: MembersResponse, other: MembersResponse) -> bool:
+    """Returns whether two views have the same members. Separate clusters can have equal IDs, such
+    as the defaults, so a member that has responded in both must also be the same process.
+    """
+    ours, theirs = (
+        {each.member.ID: each.report.instance_id for each in view.members} for view in (one, other)
+    )
+    return (
+        one.header.cluster_id == other.header.cluster_id
+        and ours.keys() == theirs.keys()
+        and all(ours[id_] == theirs[id_] for id_ in ours if ours[id_] and theirs[id_])
+    )
 
 
 def _all_member_states(
@@ -180,8 +194,7 @@ def _all_member_states(
     return states + [
         _responder_state(view)
         for view in views
-        if _cluster_identity(view) != _cluster_identity(best)
-        or view.header.member_id not in covered
+        if not _is_same_cluster(view, best) or view.header.member_id not in covered
     ]
 
 
@@ -189,7 +202,7 @@ def _incomplete_checks(
     view: MembersResponse, states: Sequence[MemberState]
 ) -> dict[DoctorCheck, str]:
     """Returns the `rusd doctor` checks that cannot be completed, each with the reason: a member
-    does not respond or runs an older version, or there is no leader.
+    does not respond, runs an older version or lacks evidence, or there is no leader.
     """
     reports = {each.member.ID: each.report for each in reversed(states)}
     missing: dict[DoctorCheck, str] = {}
@@ -200,6 +213,11 @@ def _incomplete_checks(
             for each in view.members
             if each.member.ID not in reports or check not in reports[each.member.ID].checks
         ]
+        reasons += [
+            f"{display_name(each.member)}: {each.report.incomplete_checks[check]}"
+            for each in states
+            if check in each.report.incomplete_checks
+        ]
         if reasons:
             missing[check] = ", ".join(reasons)
     if silent := [
@@ -209,8 +227,8 @@ def _incomplete_checks(
         for check in (DoctorCheck.CLOCKS, DoctorCheck.BACKUP, DoctorCheck.UPGRADE):
             missing.setdefault(check, reason)
     if not _has_leader(view):
-        # Only a leader detects conflicting logs and writes the archive.
-        for check in (DoctorCheck.HISTORY, DoctorCheck.BACKUP):
+        # Only a leader detects conflicting logs and writes the archive. Alarms may be outdated.
+        for check in (DoctorCheck.HISTORY, DoctorCheck.BACKUP, DoctorCheck.ALARMS):
             missing.setdefault(check, "there is no leader")
     if is_copy_incomplete(view):
         for check in (DoctorCheck.HASHES, DoctorCheck.BACKUP):
@@ -222,8 +240,8 @@ def _incomplete_checks(
 
 
 def _check_cluster_identity(views: Mapping[str, MembersResponse]) -> Iterator[Finding]:
-    """Reports endpoints that disagree about the cluster ID or the member list."""
-    if len({_cluster_identity(each) for each in views.values()}) == 1:
+    """Reports endpoints that do not belong to one cluster."""
+    if all(starmap(_is_same_cluster, combinations(views.values(), 2))):
         return
     described = "; ".join(
         f"{endpoint} is in cluster {view.header.cluster_id:x} with "
@@ -233,7 +251,8 @@ def _check_cluster_identity(views: Mapping[str, MembersResponse]) -> Iterator[Fi
     yield Finding(
         DoctorCheck.HISTORY,
         Severity.CRITICAL,
-        f"the endpoints report different cluster IDs or member lists: {described}",
+        "the endpoints report different cluster IDs or member lists, or different processes with "
+        f"one member ID: {described}",
         "Check --endpoints, and repeat the command if the membership has just changed. Otherwise "
         "the cluster has split: stop client writes, and run `rusd conflict show`. "
         f"{_DO_NOT_DELETE_DATA_ADVICE}",
@@ -409,7 +428,9 @@ def _check_backup(view: MembersResponse, now: float) -> Iterator[Finding]:
             remedy = "Run `rusd archive status`, and check the leader's log and the object store"
             yield Finding(DoctorCheck.BACKUP, Severity.CRITICAL, message, remedy)
         return
-    latest = max(each.report.last_backup for each in view.members)
+    # A time in the member's future was recorded by a wrong clock, and says nothing about the age.
+    reports = [each.report for each in view.members]
+    latest = max((x.last_backup for x in reports if x.last_backup <= x.time / 1000), default=0)
     if latest >= now - _MAX_BACKUP_AGE_S:
         return
     if latest:

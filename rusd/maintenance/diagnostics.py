@@ -99,10 +99,30 @@ class Finding:
         return cls(check, severity, encoded.message, encoded.remedy, encoded.member)
 
 
+class IncompleteCheckError(Exception):
+    """A member lacks the evidence for a check, which is then "unknown". The message says why."""
+
+    def __init__(self, check: DoctorCheck, reason: str) -> None:
+        super().__init__(reason)
+        self.check = check
+
+
 FindingSource = Callable[[], Iterable[Finding]]
 """A function that checks a member and yields the problems found, for `rusd doctor`. It runs on the
-event loop for each status request.
+event loop for each status request, and may raise IncompleteCheckError.
 """
+
+
+def run_checks(sources: Iterable[FindingSource]) -> tuple[list[Finding], dict[str, str]]:
+    """Returns a member's findings, and by check ID the reason why that check is incomplete."""
+    findings: list[Finding] = []
+    incomplete = {}
+    for source in sources:
+        try:
+            findings += source()
+        except IncompleteCheckError as error:
+            incomplete[error.check.value] = str(error)
+    return findings, incomplete
 
 
 def display_name(member: Member) -> str:

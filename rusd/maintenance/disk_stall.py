@@ -5,26 +5,36 @@ disk is stalled, each entry needs the disks of all other members, so one more sl
 the cluster. A leader that cannot apply entries cannot serve new leases either.
 """
 
+from collections.abc import Iterator
+from operator import sub
 from typing import Final
 
+from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
 from rusd.node.leadership.policy import LeadershipPolicy
 from rusd.node.leadership.ranking import TransferReason
 from rusd.node.remediation_log import RemediationLog
 from rusd.node.replica import Replica
+from rusd.runtime.histogram import Histogram
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import PeriodicTask
 
 _POLL_INTERVAL_S: Final = 0.2
 """Interval between checks of the write in progress."""
+_SLOW_FSYNC_S: Final = 0.016
+_MAX_SLOW_FSYNC_FRACTION: Final = 0.01
+_FSYNC_WINDOW_SAMPLES: Final = 500
+_FSYNC_WINDOW_S: Final = 300.0
+"""A window of fsyncs ends once it has both sizes. The last two windows count as recent."""
 
 
 class DiskStallMonitor:
-    """Detects a stalled write, and reports it to the leadership policy."""
+    """Detects a stalled write, and reports it to the leadership policy and `rusd doctor`."""
 
     def __init__(
         self,
         replica: Replica,
         leadership: LeadershipPolicy,
+        fsyncs: Histogram,
         stall_timeout_s: float,
         remediation_log: RemediationLog,
         log: Logger,
@@ -37,6 +47,10 @@ class DiskStallMonitor:
         self._log = log
         self._periodic = PeriodicTask(_POLL_INTERVAL_S, self._poll)
         self._is_stalled = False
+        self._fsyncs = fsyncs
+        self._window_starts = [list(fsyncs.counts)] * 2
+        """The histogram's counts at the start of the previous and of the current window."""
+        self._window_timer = PeriodicTask(_FSYNC_WINDOW_S, self.end_fsync_window)
         leadership.register_problem(TransferReason.DISK_STALL, lambda: self._is_stalled)
         leadership.register_latent_problem(
             TransferReason.DISK_STALL, lambda: self._is_slow() or replica.is_write_stalled
@@ -45,10 +59,33 @@ class DiskStallMonitor:
     def start(self) -> None:
         """Starts polling."""
         self._periodic.start()
+        self._window_timer.start()
 
     def stop(self) -> None:
         """Stops polling."""
         self._periodic.stop()
+        self._window_timer.stop()
+
+    def end_fsync_window(self) -> None:
+        """Forgets the previous window, so that months of fast fsyncs do not hide a slow disk."""
+        counts = list(self._fsyncs.counts)
+        _, current = self._window_starts
+        if sum(counts) - sum(current) >= _FSYNC_WINDOW_SAMPLES:
+            self._window_starts = [current, counts]
+
+    def findings(self) -> Iterator[Finding]:
+        """Reports a stalled write, or else slow recent fsyncs."""
+        counts = list(map(sub, self._fsyncs.counts, self._window_starts[0]))
+        total = sum(counts)
+        slow = sum(counts[sum(bound <= _SLOW_FSYNC_S for bound in self._fsyncs.bounds) :])
+        if self._is_stalled:
+            message = f"the disk is stalled: a write takes more than {self._stall_timeout_s:g} s"
+        elif slow > _MAX_SLOW_FSYNC_FRACTION * max(total, _FSYNC_WINDOW_SAMPLES):
+            message = f"the disk is slow: {slow / total:.0%} of recent WAL fsyncs took over 16 ms"
+        else:
+            return
+        remedy = "Use a faster disk, or a dedicated one for --wal-dir"
+        yield Finding(DoctorCheck.FSYNC, Severity.WARNING, message, remedy)
 
     def _is_slow(self) -> bool:
         """Includes the last write, or a slow disk would seem healthy until late in each write."""

@@ -12,8 +12,15 @@ from rusd.auth.store import AuthStore
 from rusd.config import Config
 from rusd.config.flags import DEFAULTS
 from rusd.config.url import Url
-from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity, display_name
+from rusd.maintenance.diagnostics import (
+    DoctorCheck,
+    Finding,
+    IncompleteCheckError,
+    Severity,
+    display_name,
+)
 from rusd.maintenance.revision_times import RevisionTimeIndex
+from rusd.maintenance.scrub import Scrubber
 from rusd.maintenance.space_quota import NEAR_QUOTA_FRACTION, SpaceQuotaMonitor
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.node.divergence import divergence_advice as divergence_remedy
@@ -25,13 +32,9 @@ from rusd.peers.transport import PeerTransport
 from rusd.raft.raw_node import RawNode
 from rusd.runtime import syscalls
 from rusd.runtime.files import list_directory
-from rusd.runtime.histogram import Histogram
 from rusd.statemachine.membership import Membership
 from rusd.tls.errors import CA_RENEWAL_ADVICE
 
-_SLOW_FSYNC_S: Final = 0.016
-_MAX_SLOW_FSYNC_FRACTION: Final = 0.01
-_MIN_FSYNC_SAMPLES: Final = 500
 _MIN_FREE_BYTES: Final = 512 << 20
 _MAX_UNCOMPACTED_AGE_S: Final = 24 * 3600
 
@@ -51,8 +54,10 @@ def check_history(raw: RawNode, membership: Membership) -> Iterator[Finding]:
         )
 
 
-def check_checksums(corruption_reporter: CorruptionReporter) -> Iterator[Finding]:
-    """Reports corruption that a read has detected since the member started."""
+def check_checksums(
+    corruption_reporter: CorruptionReporter, scrubber: Scrubber
+) -> Iterator[Finding]:
+    """Reports corruption that a read or a scrub has detected since the member started."""
     if corruption_reporter.found:
         yield Finding(
             DoctorCheck.CHECKSUMS,
@@ -60,14 +65,24 @@ def check_checksums(corruption_reporter: CorruptionReporter) -> Iterator[Finding
             "data on disk failed checksum verification; the member's log names the file",
             f"Check the disk, then {CORRUPTION_ADVICE}",
         )
+    elif scrubber.last_error:
+        reason = f"the last scrub failed: {scrubber.last_error}"
+        raise IncompleteCheckError(DoctorCheck.CHECKSUMS, reason)
+
+
+def _directories(config: Config) -> list[Path]:
+    return sorted({Path(each).absolute() for each in (config.data_dir, config.wal_dir) if each})
 
 
 def check_quarantine(config: Config) -> Iterator[Finding]:
     """Yields a `rusd doctor` warning for each quarantine directory, which holds a member's earlier
     data that was replaced, in the data directory and in `--wal-dir`.
     """
-    parents = {Path(each).absolute() for each in (config.data_dir, config.wal_dir) if each}
-    for path in sorted(path for parent in parents for path in list_directory(parent, "aside-*")):
+    try:
+        paths = [path for each in _directories(config) for path in list_directory(each, "aside-*")]
+    except OSError as error:
+        raise IncompleteCheckError(DoctorCheck.QUARANTINE, str(error)) from None
+    for path in sorted(paths):
         yield Finding(
             DoctorCheck.QUARANTINE,
             Severity.WARNING,
@@ -77,8 +92,8 @@ def check_quarantine(config: Config) -> Iterator[Finding]:
         )
 
 
-def check_disk(config: Config, fsyncs: Histogram) -> Iterator[Finding]:
-    """Reports disabled or slow WAL fsync, and low free space."""
+def check_disk(config: Config) -> Iterator[Finding]:
+    """Reports disabled WAL fsync, and low free space."""
     if config.unsafe_no_fsync:
         yield Finding(
             DoctorCheck.FSYNC,
@@ -86,24 +101,20 @@ def check_disk(config: Config, fsyncs: Histogram) -> Iterator[Finding]:
             "WAL fsync is disabled, so a power failure loses acknowledged writes",
             "Remove --unsafe-no-fsync",
         )
-    total = sum(fsyncs.counts)
-    slow = sum(fsyncs.counts[sum(bound <= _SLOW_FSYNC_S for bound in fsyncs.bounds) :])
-    if total > _MIN_FSYNC_SAMPLES and slow > _MAX_SLOW_FSYNC_FRACTION * total:
-        yield Finding(
-            DoctorCheck.FSYNC,
-            Severity.WARNING,
-            f"the disk is slow: {slow / total:.0%} of WAL fsyncs take more than 16 ms",
-            "Use a faster disk, or a dedicated one for --wal-dir",
-        )
-    wal = Path(config.wal_dir or config.data_dir)
-    free, _ = syscalls.disk_space(wal)
-    if free < _MIN_FREE_BYTES:
-        yield Finding(
-            DoctorCheck.DISK_SPACE,
-            Severity.WARNING,
-            f"only {free >> 20} MiB are free in {wal}; writes are rejected below 256 MiB",
-            "Free disk space or enlarge the volume",
-        )
+    wal = Path(config.wal_dir or config.data_dir).absolute()
+    for path in _directories(config):
+        try:
+            free, _ = syscalls.disk_space(path)
+        except OSError as error:
+            raise IncompleteCheckError(DoctorCheck.DISK_SPACE, str(error)) from None
+        if free < _MIN_FREE_BYTES:
+            effect = "writes are rejected below 256 MiB" if path == wal else "a full disk stops it"
+            yield Finding(
+                DoctorCheck.DISK_SPACE,
+                Severity.WARNING,
+                f"only {free >> 20} MiB are free in {path}; {effect}",
+                "Free disk space or enlarge the volume",
+            )
 
 
 def check_space_quota(quota: SpaceQuotaMonitor, role: ClusterRole) -> Iterator[Finding]:
@@ -137,6 +148,9 @@ def check_compaction(
         return
     if not role.is_writable:
         return  # a standby copies its source's compactions, and a fenced cluster does not grow
+    if keyspace.revision == 1:
+        reason = "auto-compaction is off, and no client that could compact has written yet"
+        raise IncompleteCheckError(DoctorCheck.COMPACTION, reason)
     if keyspace.compacted_revision <= 0:
         evidence = "no client has ever compacted"
     else:
@@ -149,7 +163,8 @@ def check_compaction(
         DoctorCheck.COMPACTION,
         Severity.WARNING,
         f"auto-compaction is off and {evidence}, so the database grows until it reaches its quota",
-        "Set --auto-compaction-retention=1h to keep one hour of history",
+        "Set --auto-compaction-retention=1h to keep one hour of history, unless kube-apiserver "
+        "uses this cluster: that starts to compact within ten minutes",
     )
 
 
@@ -226,10 +241,12 @@ def check_links(
 ) -> Iterator[Finding]:
     """Reports links to connected members that are stalled, or slower than a heartbeat interval."""
     round_trips_s = links.round_trips_s
+    disconnected = []
     for id_, member in membership.members.items():
         if peers.active_since(id_) is None:
-            continue
-        if links.is_stalled(id_):
+            if id_ in round_trips_s or links.is_stalled(id_):  # it needs this link
+                disconnected.append(display_name(member))
+        elif links.is_stalled(id_):
             yield Finding(
                 DoctorCheck.LINKS,
                 Severity.CRITICAL,
@@ -246,6 +263,8 @@ def check_links(
                 "Check the network and that member's load. If the distance explains it, raise "
                 "--heartbeat-interval to the round-trip time, and --election-timeout in proportion",
             )
+    if disconnected:
+        raise IncompleteCheckError(DoctorCheck.LINKS, f"no connection to {', '.join(disconnected)}")
 
 
 def check_peer_auth(config: Config, auth: AuthStore) -> Iterator[Finding]:
@@ -283,6 +302,14 @@ def check_ca_renewals(problems: Callable[[], Iterable[str]]) -> Iterator[Finding
     """Yields a `rusd doctor` finding for each of the `problems` that a renewed CA causes."""
     for message in problems():
         yield Finding(DoctorCheck.CERTIFICATES, Severity.WARNING, message, CA_RENEWAL_ADVICE)
+
+
+def check_tls_reloads(errors: Callable[[], Iterable[str]]) -> Iterator[Finding]:
+    """Yields a `rusd doctor` finding for each of the `errors` of reloading a changed TLS file."""
+    for error in errors():
+        message = f"it still uses the previous contents of its changed TLS files: {error}"
+        remedy = "Correct the file, which is then reloaded. Do not restart the member before that"
+        yield Finding(DoctorCheck.CERTIFICATES, Severity.WARNING, message, remedy)
 
 
 def _is_local(url: Url) -> bool:

@@ -4,30 +4,36 @@ A member that was down, paused or behind applies revisions long after they were 
 sample also says until when its revision is known to have been the cluster's latest. Between that
 time and the next sample, the revision is unknown.
 
+The wall clock may have been wrong. Its offset from the monotonic clock changes only when it is set,
+or when the machine boots or resumes. Nothing tells how wrong it was before such a change, or since
+when. So earlier samples remain for display, but no longer resolve a time to a revision.
+
 The samples are kept in memory and in a file in the member's directory. The file is not fsynced,
 because losing its end only makes more times unknown.
 """
 
+import math
 import time
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable
 from concurrent.futures import Executor, Future
-from functools import partial
 from operator import lt
 from pathlib import Path
 from typing import Final
 
 from rusd.mvcc.store.errors import UnknownTimeError
 from rusd.mvcc.store.keyspace import Keyspace
+from rusd.node.environment import Environment
 from rusd.runtime.files import exists
-from rusd.runtime.tasks import PeriodicTask
 
-_SAMPLE_INTERVAL_S: Final = 1.0
+_MAX_CLOCK_STEP_S: Final = 0.5
+"""The change of the clock offset that is ignored, because times are in whole seconds."""
 _RESOLUTION_S: Final = 2
 """How far two consecutive samples can be apart, after rounding to seconds."""
 _SAMPLE_BYTES: Final = 24
-"""Size of a sample in the file: a revision and two Unix times, as 64-bit integers."""
+"""Size of a sample in the file: a revision and two Unix times, as 64-bit integers. A header of
+the same size comes first: 0, the clock offset in milliseconds, and `_steady_since`.
+"""
 _MAX_SAMPLES: Final = 1 << 16
 """The number of (revision, time) samples above which old ones are thinned out. The remaining
 samples can still cover ten years.
@@ -47,19 +53,15 @@ class RevisionTimeIndex:
         path: Path,
         keyspace: Keyspace,
         executor: Executor,
-        catch_up: Callable[[Callable[[float], None]], None],
-        now: Callable[[], float] = time.time,
+        environment: Environment,
     ) -> None:
         """Loads the stored (revision, time) samples from the file `path`, if it exists. New samples
-        are written to it on `executor`. `now` returns Unix time in seconds.
-
-        `catch_up` calls its argument with a Unix time, once this member has applied all writes that
-        were acknowledged before that time. It does not if that cannot be confirmed.
+        are written to it on `executor`.
         """
         self._path = path
         self._keyspace = keyspace
-        self._now = now
-        self._revisions, self._times, self._current_until = _load_samples(path)
+        self._environment = environment
+        header, self._revisions, self._times, self._current_until = _load_samples(path)
         """For each sample: a revision, when it was applied here at the latest, and a time before
         which no later revision was written.
         """
@@ -69,38 +71,66 @@ class RevisionTimeIndex:
         being written. 0 makes the next write replace the file.
         """
         self._pending_write: Future[None] | None = None
-        self._periodic = PeriodicTask(
-            _SAMPLE_INTERVAL_S, partial(catch_up, self.confirm), run_at_start=True
-        )
-        if not self._revisions:
-            self.reset()
+        self._is_running = False
+        self._clock_offset_s = environment.time() - environment.now()
+        self._steady_since = 0
+        """The Unix time from which all samples were taken with `_clock_offset_s`."""
+        if self._revisions:
+            _, offset_ms, self._steady_since = header
+            self._clock_offset_s = offset_ms / 1000
+            self._now()
+        else:
+            self._restart_at(int(environment.time()))
+
+    def _now(self) -> int:
+        """Returns the Unix time. Call it before using the samples, which a clock step changes."""
+        before = self._environment.now()
+        unix_time = self._environment.time()
+        after = self._environment.now()  # the process may have been paused in between
+        offset_s = self._clock_offset_s
+        if not before - _MAX_CLOCK_STEP_S <= unix_time - offset_s <= after + _MAX_CLOCK_STEP_S:
+            self._clock_offset_s = unix_time - after
+            self._steady_since = int(unix_time) + 1
+            self._written_sample_count = 0
+        now = int(after + self._clock_offset_s)
+        if max(self._times[-1], self._current_until[-1]) > now:
+            self._restart_at(now)
+        return now
 
     def reset(self) -> None:
         """Discards all samples, which makes the times of all existing revisions unknown."""
+        self._restart_at(self._now())
+
+    def _restart_at(self, now: int) -> None:
         self._revisions = array("q", (self._keyspace.revision,))
-        self._times = array("q", (int(self._now()),))
+        self._times = array("q", (now,))
         self._current_until = array("q", (0,))
         self._written_sample_count = 0
 
     def start(self) -> None:
-        """Starts sampling the revision once per second."""
-        self._periodic.start()
+        """Starts sampling the revision at each `confirm`."""
+        self._is_running = True
 
     def stop(self) -> None:
         """Stops sampling, after one last sample."""
-        if self._periodic.is_running:
-            self._periodic.stop()
+        if self._is_running:
+            self._is_running = False
             self._sample_revision()
             self._write_samples()
 
-    def confirm(self, current_until: float) -> None:
-        """Records that the current revision has every write before a Unix time."""
-        if not self._periodic.is_running:
+    def confirm(self, current_until: float | None) -> None:
+        """Samples the current revision. Call it once a second.
+
+        That revision has every write before the monotonic time `current_until`, if one is given.
+        """
+        if not self._is_running:
             return
         if self._keyspace.revision < self._revisions[-1]:  # a forced start has lost revisions
             self.reset()
         self._sample_revision()
-        self._current_until[-1] = max(self._current_until[-1], int(current_until))
+        if current_until is not None:
+            unix_time = int(current_until + self._clock_offset_s)
+            self._current_until[-1] = max(self._current_until[-1], unix_time)
         if self._written_sample_count < len(self._revisions):
             self._write_samples()
 
@@ -110,10 +140,11 @@ class RevisionTimeIndex:
         return self._current_until[-1]
 
     def _sample_revision(self) -> None:
+        now = self._now()
         revision = self._keyspace.revision
         if revision > self._revisions[-1]:
             self._revisions.append(revision)
-            self._times.append(max(int(self._now()), self._times[-1]))
+            self._times.append(now)
             self._current_until.append(self._current_until[-1])
             if len(self._revisions) > _MAX_SAMPLES:
                 self._thin_old_samples()
@@ -139,19 +170,21 @@ class RevisionTimeIndex:
         """Returns the Unix time at which a revision was written, for display; 0 if that is unknown.
         Old times are as precise as `_AGE_TO_GAP_RATIO` says.
         """
+        now = self._now()
         index = bisect_left(self._revisions, revision)
         if not index:
             return 0
-        earliest, latest = self._gap_before(index)
-        precision_s = _RESOLUTION_S + (self._now() - latest) / (_AGE_TO_GAP_RATIO - 1)
+        earliest, latest = self._gap_before(index, now)
+        precision_s = _RESOLUTION_S + (now - latest) / (_AGE_TO_GAP_RATIO - 1)
         return latest if latest - earliest <= precision_s else 0
 
     def applied_at(self, revision: int) -> int:
         """Returns a Unix time by which this member had applied a revision; 0 if that was before the
         first sample. The revision may have been written much earlier.
         """
+        now = self._now()
         index = bisect_left(self._revisions, revision)
-        return self._gap_before(index)[1] if index else 0
+        return self._gap_before(index, now)[1] if index else 0
 
     def was_applied_by(self, revision: int, seconds: int) -> bool:
         """Returns whether this member is known to have had a revision at a Unix time."""
@@ -159,15 +192,24 @@ class RevisionTimeIndex:
         return revision <= self._keyspace.revision and applied_at <= seconds
 
     def revision_at(self, seconds: int) -> int:
-        """Returns the revision that was current at a Unix time.
+        """Returns the revision that was current at a Unix time, to within `_RESOLUTION_S`.
 
         Raises UnknownTimeError, which names the period around that time that is unknown.
         """
-        now = int(self._now())
+        now = self._now()
+        if seconds > now + _RESOLUTION_S:
+            raise UnknownTimeError(f"after {_format_time(now)}, which is the time on its clock")
+        if seconds < self._steady_since:
+            raise UnknownTimeError(
+                f"before {_format_time(self._steady_since)}, when its clock was set or its "
+                "machine was started"
+            )
         index = bisect_right(self._times, seconds) if seconds < now else len(self._times)
         if not index:
             raise UnknownTimeError(f"before {_format_time(self._times[0])}")
-        earliest, latest = self._gap_before(index)
+        earliest, latest = self._gap_before(index, now)
+        if earliest < self._steady_since:
+            earliest = 0
         if seconds > earliest and latest - earliest > _RESOLUTION_S:
             since = f"after {_format_time(earliest)} and " if earliest else ""
             raise UnknownTimeError(f"{since}before {_format_time(latest)}")
@@ -177,13 +219,15 @@ class RevisionTimeIndex:
         """Returns whether the keyspace is known to have had no revision but the initial one at a
         Unix time.
         """
-        return self._revisions[0] == 1 and seconds <= self._current_until[0]
+        self._now()
+        is_confirmed = max(seconds, self._steady_since) <= self._current_until[0]
+        return self._revisions[0] == 1 and is_confirmed
 
-    def _gap_before(self, index: int) -> tuple[int, int]:
+    def _gap_before(self, index: int, now: int) -> tuple[int, int]:
         """Returns the Unix times between which the revisions of a sample, since the one before it,
-        were written. The `index` after the last sample stands for the present.
+        were written. The `index` after the last sample stands for `now`.
         """
-        latest = self._times[index] if index < len(self._times) else int(self._now())
+        latest = self._times[index] if index < len(self._times) else now
         return self._current_until[index - 1], latest
 
     def _write_samples(self) -> None:
@@ -195,7 +239,8 @@ class RevisionTimeIndex:
                 self._written_sample_count = 0
         first = max(0, self._written_sample_count - 1)  # that one has stayed current for longer
         self._written_sample_count = len(self._revisions)
-        samples = array("q")
+        header = 0, math.ceil(1000 * self._clock_offset_s), self._steady_since
+        samples = array("q", () if first else header)
         for sample in zip(
             self._revisions[first:], self._times[first:], self._current_until[first:], strict=True
         ):
@@ -209,22 +254,24 @@ def _format_time(seconds: int) -> str:
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(seconds))
 
 
-def _load_samples(path: Path) -> "tuple[array[int], array[int], array[int]]":
-    """Returns the three columns of a sample file; they are empty if it is missing or corrupt."""
+def _load_samples(path: Path) -> "tuple[array[int], array[int], array[int], array[int]]":
+    """Returns the header and the three columns of a sample file; they are empty if it is missing
+    or corrupt.
+    """
     data = path.read_bytes() if exists(path) else b""
-    samples = array("q", data[: len(data) // _SAMPLE_BYTES * _SAMPLE_BYTES])
-    revisions = samples[::3]
-    times = samples[1::3]
-    if all(map(lt, revisions, revisions[1:])) and all(times):
-        return revisions, times, samples[2::3]
-    return array("q"), array("q"), array("q")
+    values = array("q", data[: len(data) // _SAMPLE_BYTES * _SAMPLE_BYTES])
+    revisions = values[3::3]
+    times = values[4::3]
+    if revisions and values[0] == 0 and all(map(lt, revisions, revisions[1:])) and all(times):
+        return values[:3], revisions, times, values[5::3]
+    return array("q"), array("q"), array("q"), array("q")
 
 
 def _save_samples(path: Path, first: int, samples: bytes) -> None:
     """Writes samples to the file, starting at sample number `first`. With 0, replaces the file."""
     if first:
         with path.open("r+b") as file:
-            file.seek(_SAMPLE_BYTES * first)
+            file.seek(_SAMPLE_BYTES * (1 + first))
             file.write(samples)
     else:
         temporary = path.with_suffix(".next")

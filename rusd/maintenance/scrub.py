@@ -91,6 +91,8 @@ class Scrubber:
         """The last pass that found no corruption, and the monotonic time at which it finished."""
         self._unreadable_since: tuple[str, float] = "", 0.0
         """The unreadable sector at which the latest passes have failed, and when the first did."""
+        self.last_error = ""
+        """Why the latest pass has failed, or "" if it has not."""
         self.last_success_at = 0.0
         """When the last scrub that found no corruption finished, in Unix seconds; 0 if there was
         none.
@@ -178,6 +180,7 @@ class Scrubber:
             self._unreadable_since = sector, now
         elif sector and now - since >= _MIN_INTERVAL_S:
             error = CorruptBackendError(f"Corruption: {sector}")
+        self.last_error = "" if error is None else str(error)
         if error is None:
             last_success_at = self._environment.time()
             self._last_clean_pass = (finished, now)

@@ -11,6 +11,7 @@ from typing import Final
 from rusd.config.go_literals import format_duration
 from rusd.mvcc.store.metadata import DurableLogPosition
 from rusd.node.after_entry import AfterEntryHooks
+from rusd.node.environment import Environment
 from rusd.node.pending import PendingProposals, ProposedBatch
 from rusd.node.proposal import InternalCaller
 from rusd.node.proposer import ProposalLimits
@@ -51,8 +52,7 @@ class EntryApplier:
         status_of: Callable[[Exception], Status],
         log: Logger,
         limits: ProposalLimits,
-        now: Callable[[], float],
-        thread_time: Callable[[], float],
+        environment: Environment,
     ) -> None:
         """`on_conf_change` is called after each configuration change entry, before `after_entry`.
         `status_of` maps an error to the gRPC status that its caller receives. `divert` takes over
@@ -69,8 +69,9 @@ class EntryApplier:
         self._status_of = status_of
         self._log = log
         self._limits = limits
-        self._now = now
-        self._thread_time = thread_time
+        self._now = environment.now
+        self._thread_time = environment.thread_time
+        self._is_backend_stalled = environment.is_backend_stalled
         self._batch_started_at_cpu_s = 0.0
         self.after_entry = AfterEntryHooks()
         """The callbacks that run after each applied entry, once the responses to its requests are
@@ -89,7 +90,7 @@ class EntryApplier:
 
     def is_write_stalled(self) -> bool:
         """Returns whether applying would now block on the backend. Raises `BackendError`."""
-        return self._applier.keyspace.backend.is_write_stalled()
+        return self._is_backend_stalled(self._applier.keyspace.backend)
 
     def apply(self, entry: Entry) -> Steps[None] | None:
         """Applies a committed entry to the state machine, and responds to the local clients that

@@ -16,6 +16,7 @@ from random import Random, SystemRandom
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from rusd.client.options import Options
+from rusd.mvcc.store.backend import Backend
 from rusd.peers.bootstrap_client import call_as_non_member
 from rusd.peers.transport import PeerTransport
 from rusd.runtime import syscalls
@@ -119,6 +120,8 @@ class Environment:
     """Writes to a file, given its descriptor, the data and an offset."""
     write_synced: Callable[[int, bytes, int], None] = syscalls.write_synced
     """Writes to a file like `write`, and returns once the data is durable."""
+    is_backend_stalled: Callable[[Backend], bool] = Backend.is_write_stalled
+    """Returns whether the next entry must wait for RocksDB's flushes or compactions."""
     disk_space: Callable[[Path], tuple[int, int]] = syscalls.disk_space
     """Returns the free and the total bytes of the file system that holds a directory."""
     create_peer_transport: Callable[..., PeerTransport] = PeerTransport

@@ -38,8 +38,8 @@ class PrimaryAvailability:
     def rejection(self, _path: str, /) -> Status | None:
         return self.obstacle
 
-    def copied_until(self) -> float:
-        return 0.0
+    def copied_until(self) -> float | None:
+        return None
 
     async def poll_users(self) -> None:
         pass

@@ -60,8 +60,8 @@ class RoleAvailability(Protocol):
     def status_errors(self) -> Sequence[str]:
         """The problems that need an operator, for the Status RPC."""
 
-    def copied_until(self) -> float:
-        """Returns a Unix time up to which this member has another primary's writes, or 0."""
+    def copied_until(self) -> float | None:
+        """Returns a monotonic time up to which it has another primary's writes, if it knows one."""
 
     def rejection(self, path: str, /) -> Status | None:
         """Returns why the gRPC method at `path` cannot be served now, or None if it can."""

@@ -161,12 +161,14 @@ class SearchResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., keys: _Optional[_Iterable[bytes]] = ..., next_key: _Optional[bytes] = ...) -> None: ...
 
 class RevisionAtResponse(_message.Message):
-    __slots__ = ("header", "revision")
+    __slots__ = ("header", "revision", "clock_ms")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
+    CLOCK_MS_FIELD_NUMBER: _ClassVar[int]
     header: _rpc_pb2.ResponseHeader
     revision: int
-    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., revision: _Optional[int] = ...) -> None: ...
+    clock_ms: int
+    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., revision: _Optional[int] = ..., clock_ms: _Optional[int] = ...) -> None: ...
 
 class HistoryPoint(_message.Message):
     __slots__ = ("revision", "time")

@@ -12,6 +12,8 @@ from rusd.runtime.syscalls import memory_limit_bytes
 _MIB: Final = 1 << 20
 
 _configured_bytes = 0
+_system_bytes = 0
+"""The latest result of `memory_limit_bytes`, or 0 before the first."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,10 +44,20 @@ def limit_memory(size_bytes: int) -> None:
     _configured_bytes = size_bytes
 
 
+def replan_memory() -> MemoryPlan:
+    """Reads the limits again, and returns the new `plan_memory`. Raises OSError."""
+    global _system_bytes
+    _system_bytes = memory_limit_bytes()
+    return plan_memory()
+
+
 def plan_memory() -> MemoryPlan:
-    """Divides the least of the machine's memory, the cgroups' limits and `--memory-limit`."""
-    total = memory_limit_bytes()
-    total = min(total, _configured_bytes or total)
+    """Divides the least of the machine's memory, the cgroups' limits and `--memory-limit`. Only
+    the first call reads the limits, and can raise OSError.
+    """
+    if not _system_bytes:
+        return replan_memory()
+    total = min(_system_bytes, _configured_bytes or _system_bytes)
     return MemoryPlan(
         total_bytes=total,
         pool_bytes=total * 5 // 8,

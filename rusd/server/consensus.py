@@ -196,8 +196,7 @@ class Consensus:
             status_of,
             self._log,
             limits,
-            self._environment.now,
-            self._environment.thread_time,
+            self._environment,
         )
 
     def _create_read_path(self, storage: Storage, timeout_s: float) -> None:

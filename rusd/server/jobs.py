@@ -23,6 +23,7 @@ from rusd.maintenance.periodic_flush import PeriodicFlusher
 from rusd.maintenance.prefix_quota_counter import create_prefix_quota_counter
 from rusd.maintenance.revision_times import RevisionTimeIndex
 from rusd.maintenance.scrub import Scrubber
+from rusd.maintenance.service_probe import ServiceProbe
 from rusd.maintenance.space_quota import SpaceQuotaMonitor, exempt_staged_snapshots
 from rusd.maintenance.space_quota_recovery import SpaceQuotaRecovery
 from rusd.maintenance.summary_check import SummaryChecker
@@ -204,12 +205,21 @@ class BackgroundJobs:
             Path(config.data_dir, "member", "revision-times"),
             storage.keyspace,
             storage.executor,
-            partial(self._catch_up, consensus),
-            self._environment.time,
+            self._environment,
+        )
+        self.service_probe = ServiceProbe(
+            consensus.replica,
+            consensus.read_index,
+            consensus.links,
+            self._environment.now,
+            lambda read_at: self.revision_times.confirm(
+                read_at if self._role.is_writable else consensus.availability.copied_until()
+            ),
         )
         self.disk_stall_monitor = DiskStallMonitor(
             consensus.replica,
             consensus.leadership,
+            storage.wal.fsync_seconds,
             config.election_timeout,
             self.remediation_log,
             self._log,
@@ -353,6 +363,7 @@ class BackgroundJobs:
         Raises HashMismatchWithPeersError if the initial corruption check fails.
         """
         self._start_and_register_job(self.revision_times)
+        self._start_and_register_job(self.service_probe)
         if self._space_quota_recovery is not None:
             self._start_and_register_job(self._space_quota_recovery)
         if INITIAL_CORRUPT_CHECK in self._config.feature_gates:
@@ -374,21 +385,6 @@ class BackgroundJobs:
         self.compactor.stop()  # not earlier: draining requests may wait for a physical compaction
         await self.scrubber.close()
         await self._identity_file.close()
-
-    def _catch_up(self, consensus: Consensus, done: Callable[[float], None]) -> None:
-        """Calls `done` with a recent Unix time once all earlier writes are applied, if ever."""
-        started_at = self._environment.time()
-
-        def on_read_index(error: Exception | None) -> None:
-            if error is None:
-                done(
-                    started_at if self._role.is_writable else consensus.availability.copied_until()
-                )
-
-        if consensus.read_barrier.is_open:
-            done(started_at)
-        elif consensus.replica.leader:
-            consensus.read_index.wait(on_read_index)
 
     def _forget_seeding_times(self) -> None:
         """Keeps the time of a standby's seeding from being shown as that of the seeded writes."""

@@ -17,13 +17,14 @@ from rusd.api.interceptors import RejectedStreamHandler
 from rusd.auth.simple_tokens import DEFAULT_TOKEN_TTL_S
 from rusd.auth.token_provider import TokenProviderFactory
 from rusd.config import Config, ConfigError
-from rusd.maintenance.member_checks import check_ca_renewals, check_certificates
+from rusd.maintenance.member_checks import check_ca_renewals, check_certificates, check_tls_reloads
 from rusd.membership.decision import Wait
 from rusd.peers.protocol import BAD_CERTIFICATE_FRAME
 from rusd.peers.transport import PeerTransport
 from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import standard_logger
 from rusd.runtime.memory_plan import plan_memory
+from rusd.runtime.tasks import PeriodicTask
 from rusd.server.member import Member
 from rusd.server.metrics.disk import corruption_families, disk_families, free_space_family
 from rusd.server.metrics.family import MetricFamily
@@ -51,6 +52,7 @@ if TYPE_CHECKING:
 
 _DRAIN_TIMEOUT_S: Final = 5.0
 """How long in-flight calls may continue during a graceful shutdown."""
+_MEMORY_LIMIT_POLL_INTERVAL_S: Final = 5.0
 _JSON_BYTES_PER_TXN_OP: Final = 1024
 """The field names of a compare, a success and a failure operation in JSON, with all fields."""
 
@@ -81,6 +83,9 @@ class Listeners:
         self._services = services = Services(
             member, config, log, None if tracing is None else tracing.trace_calls
         )
+        self._memory_limit_poll = PeriodicTask(
+            _MEMORY_LIMIT_POLL_INTERVAL_S, services.follow_memory_limit, run_at_start=True
+        )
         self._metrics_handler = MetricsHandler(
             self._metric_families(),
             [*process_families(), free_space_family(_data_directories(config))],
@@ -93,6 +98,7 @@ class Listeners:
         if tls.expiry is not None:
             member.diagnostics.append(partial(check_certificates, tls.expiry.expiring))
             member.diagnostics.append(partial(check_ca_renewals, tls.ca_problems))
+            member.diagnostics.append(partial(check_tls_reloads, tls.reload_errors))
         pages = {
             **monitoring_routes,
             "/version": handle_version,
@@ -206,6 +212,7 @@ class Listeners:
         `sockets` has the listening sockets that were already bound during startup, by address.
         """
         self._member.storage.auth_applier.activate_tokens(self._tokens)
+        self._memory_limit_poll.start()
         for address, protocols in _client_addresses(self._config):
             await _serve_at(
                 address, self._client_server, self._tls, protocols, self._fd_budget.clients, sockets
@@ -230,6 +237,7 @@ class Listeners:
         # GOAWAY comes before the streams end, or clients would reopen them on this member.
         self._client_server.send_goaway()
         await self._services.stop()
+        self._memory_limit_poll.stop()
         self._tls.stop()
         member.stop_background_jobs()
         await self._client_server.drain(0 if failed else _DRAIN_TIMEOUT_S)

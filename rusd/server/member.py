@@ -296,9 +296,11 @@ def _finding_sources(
         jobs.history_monitor.findings,
         jobs.summary_checker.findings,
         partial(member_checks.check_history, consensus.raw_node, membership),
-        partial(member_checks.check_checksums, storage.corruption_reporter),
+        partial(member_checks.check_checksums, storage.corruption_reporter, jobs.scrubber),
         partial(member_checks.check_quarantine, config),
-        partial(member_checks.check_disk, config, storage.wal.fsync_seconds),
+        partial(member_checks.check_disk, config),
+        jobs.disk_stall_monitor.findings,
+        jobs.service_probe.findings,
         partial(member_checks.check_space_quota, jobs.space_quota_monitor, storage.role),
         partial(
             member_checks.check_compaction,

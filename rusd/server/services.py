@@ -35,7 +35,7 @@ from rusd.pb.overview_pb2 import Report
 from rusd.raft.message import Divergence
 from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import standard_logger
-from rusd.runtime.memory_plan import plan_memory
+from rusd.runtime.memory_plan import plan_memory, replan_memory
 from rusd.server.consensus import Consensus
 from rusd.server.member import Member
 from rusd.server.root_password import enable_auth
@@ -131,6 +131,12 @@ class Services:
             self._config.max_request_bytes,
             self._config.max_txn_ops,
         )
+        self._memory_pool = MemoryPool(
+            plan_memory(),
+            storage.stored_memory_bytes,
+            dispatcher.memory,
+            storage.keyspace.responses,
+        )
         self.watch = WatchService(
             storage.keyspace,
             storage.watchers,
@@ -138,12 +144,7 @@ class Services:
             self._config.max_request_bytes + GRPC_OVERHEAD_BYTES,
             self._config.watch_progress_notify_interval,
             self.authenticator,
-            MemoryPool(
-                plan_memory(),
-                storage.stored_memory_bytes,
-                dispatcher.memory,
-                storage.keyspace.responses,
-            ),
+            self._memory_pool,
         )
         self.watch.enforce_memory_limit()
         consensus.entry_applier.after_entry.subscribe(
@@ -170,6 +171,7 @@ class Services:
             self._member.jobs.compactor,
             self._member.jobs.defragmenter,
             consensus.leader_transfer,
+            self._member.jobs.service_probe,
             self._config.quota_backend_bytes,
         )
         backup_threads = self._member.environment.create_executor(MAX_OPEN_BACKUPS, "backup")
@@ -191,6 +193,7 @@ class Services:
             lambda: self._member.jobs.history_monitor.blocking_problem,
             consensus.availability,
             consensus.links,
+            self._member.jobs.service_probe,
         )
 
     def _create_admission(
@@ -269,6 +272,20 @@ class Services:
         else:
             self._log.warn("the root password has no effect: a standby has its source's users")
         self._admission.require_auth(required=False)
+
+    def follow_memory_limit(self) -> None:
+        """Resizes the memory pool and the value cache if the cgroups' limits have changed."""
+        try:
+            plan = replan_memory()
+        except OSError as error:
+            self._log.warn("failed to read the memory limit; keeping the previous one", error=error)
+            return
+        if plan != self._memory_pool.plan:
+            self._log.info("the memory limit has changed", **{"memory-bytes": plan.total_bytes})
+            self._memory_pool.plan = plan
+            self._member.jobs.space_quota_monitor.max_memory_bytes = plan.max_share_bytes
+            self._member.storage.keyspace.resize_cache(plan.value_cache_bytes)
+            self.watch.enforce_memory_limit()
 
     def _on_divergence(self, divergence: Divergence) -> None:
         if divergence.member == self._replica.id:

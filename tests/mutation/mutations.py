@@ -694,6 +694,18 @@ MUTATIONS: Final = {
         "if False and",
         ("tests/unit/maintenance/test_revision_times.py",),
     ),
+    "trusts-times-from-before-a-clock-step": SourceMutation(
+        "maintenance/revision_times.py",
+        "self._steady_since = int(unix_time) + 1",
+        "pass",
+        ("tests/unit/maintenance/test_revision_times.py",),
+    ),
+    "trusts-a-member-with-another-time": SourceMutation(
+        "cli/ctl/historical_get.py",
+        "skew_s > _MAX_CLOCK_SKEW_S",
+        "False",
+        ("tests/unit/extensions/insight/test_commands.py",),
+    ),
     "snapshot-skips-undelivered-events": SourceMutation(
         "mvcc/watch/hub.py", "self.notify()  #", "#", ("tests/unit/mvcc/watch/test_hub.py",)
     ),

@@ -48,6 +48,7 @@ from tests.sim.prefix_quota_clients import PrefixQuotaWorkload, check_prefix_quo
 from tests.sim.runner import FEATURE_PREFIX
 from tests.sim.slowness import Slowness, SlownessCheck, slow_open_patch, slow_read_patches
 from tests.sim.testbed import ClusterTestbed, DiskImage, Patch, initial_cluster, join_flag, peer_url
+from tests.sim.verdicts import VerdictJudge
 from tests.sim.violation import ViolationError, require
 from tests.support.extensions import archiver_of
 from tests.support.mvcc.keyspace_harness import final_result
@@ -153,6 +154,8 @@ class Schedule:
     """The time to read a value from the backend. Members prefetch on threads unless it is 0."""
     has_lasting_slowness: bool = False
     """Whether the run ends with a failover and a join on slow disks, links or members."""
+    has_long_faults: bool = False
+    """Whether faults last for several request timeouts, so that `VerdictJudge` can judge."""
 
     @property
     def features(self) -> list[str]:
@@ -186,6 +189,7 @@ def draw_schedule(rng: Random) -> Schedule:
         ("drop inbound and fail over", 0.3, 3),
         ("pause", 0.3, 2),
         ("stall disk", 0.4, 3),
+        ("stall backend", 0.3, 3),
         ("stall and fail over", 0.3, 3),
         ("write fails", 0.2, 1),
         ("disk is full", 0.3, 2),
@@ -239,6 +243,7 @@ def draw_schedule(rng: Random) -> Schedule:
         read_s=rng.choice((0.0, 0.0, 0.0, 0.002)),
         has_lasting_slowness=rng.random() < 0.2,
         compaction_rate=rng.choice((0.0, 0.0, 0.1, 0.5)),
+        has_long_faults=seconds == 40 and rng.random() < 0.4,
     )
 
 
@@ -301,6 +306,7 @@ class SimulatedCluster(ClusterTestbed):
         """The member that gets all requests until the faults heal, if a script has chosen one."""
         self.slowness: Slowness | None = None
         """The lasting slowness of each member that is added."""
+        self.verdict_judge: VerdictJudge | None = None
         self.operator = SimulatedOperator(self)
 
     def count(self, what: str, times: int = 1) -> None:
@@ -339,12 +345,16 @@ class SimulatedCluster(ClusterTestbed):
         if schedule.faults:
             world.call_later(self._draw_fault_delay(), self._inject_fault)
         self._heals_at = world.now + schedule.seconds
+        if schedule.has_long_faults:
+            self.verdict_judge = VerdictJudge(self)
         world.run(self._heals_at)
         self.heal_and_check()
 
     def heal_and_check(self) -> None:
         self._heal()
         self._check_final_state()
+        if self.verdict_judge is not None:
+            self.verdict_judge.check()
         if self.schedule.has_lasting_slowness:
             self._check_lasting_slowness()
         elif "gray failure" in self.schedule.faults:
@@ -584,6 +594,8 @@ class SimulatedCluster(ClusterTestbed):
         leaders = [each for each in running if _is_leader(each)]
         member = rng.choice(leaders if leaders and rng.random() < 0.4 else running)
         seconds = rng.expovariate(1 / rng.choice((0.3, 3, 8)))
+        if self.schedule.has_long_faults and rng.random() < 0.5:
+            seconds = self._heals_at - world.now
         self.count(kind)
         self.trace("fault:", kind, member, round(seconds, 3))
         getattr(self, "_" + kind.replace(" ", "_"))(member, seconds)
@@ -762,6 +774,9 @@ class SimulatedCluster(ClusterTestbed):
     def _stall_disk(self, member: SimulatedMember, seconds: float) -> None:
         # An event loop that is blocked on its disk cannot be woken early when faults heal.
         member.machine.disk.stalled_until = min(self.world.now + seconds, self._heals_at)
+
+    def _stall_backend(self, member: SimulatedMember, seconds: float) -> None:
+        member.machine.disk.backend_stalled_until = self.world.now + seconds
 
     def _stall_and_fail_over(self, _member: SimulatedMember, _seconds: float) -> None:
         """Stalls the leader's disk and partitions the leader just as a lease expires.
@@ -978,7 +993,7 @@ class SimulatedCluster(ClusterTestbed):
             if member.feature_level < self._final_level:
                 self._change_version(member, self._final_level, 0.0)
             disk = member.machine.disk
-            disk.stalled_until = 0.0
+            disk.stalled_until = disk.backend_stalled_until = 0.0
             disk.failure = None
             disk.is_full = False
             self._restart(member)

@@ -387,6 +387,8 @@ class SimulatedDisk:
         """The latency that a slow disk adds to each fsync."""
         self.stalled_until = 0.0
         """The time before which no fsync completes."""
+        self.backend_stalled_until = 0.0
+        """The time before which RocksDB accepts no entry, as if its flushes hung."""
         self.is_full = False
         self.failure: OSError | None = None
         """The error with which the next fsync fails."""

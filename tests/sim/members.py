@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from queue import Empty
+from types import SimpleNamespace
 from typing import Any, Final, cast
 
 from rusd.api.errors import status_of
@@ -27,6 +28,7 @@ from rusd.runtime.log.stdlib_handler import log_loop_exceptions
 from rusd.server.member import Member, ShutdownCallbacks
 from rusd.server.services import Services
 from rusd.wire.grpc import Code, Status
+from rusd.wire.http import HttpRequest
 from rusd.wire.inprocess import InProcessPeer, InProcessStream, ResponseObserver
 from rusd.wire.service import RequestHeaders
 from tests.sim.archive import START_UNIX_TIME, StoreConnection
@@ -78,6 +80,7 @@ def environment_of(machine: Machine, network: SimulatedNetwork, level: int) -> S
         random=machine.world.rng,
         write=machine.disk.write,
         write_synced=machine.disk.write_synced,
+        is_backend_stalled=lambda _: machine.world.now < machine.disk.backend_stalled_until,
         disk_space=machine.disk.space,
         create_peer_transport=cast(Any, partial(SimulatedPeerTransport, network, machine)),
         call_peer=partial(network.call_as_non_member, machine),
@@ -269,6 +272,7 @@ class SimulatedMember:
             self.startup_wait = None
             services = Services(member, config, log)
             self.server = in_process_server(services, log)
+            self._health_routes = services.health_checks.routes()
             for callback in self.on_open:
                 callback(self)
             member.start()
@@ -373,6 +377,11 @@ class SimulatedMember:
                 finish(UNAVAILABLE)
 
         world.call_later(self.network.draw_latency(), arrive, self.machine)
+
+    def get_health(self, path: str, on_status: Callable[[int], None]) -> None:
+        """Requests a health endpoint. `on_status` gets the HTTP status, unless the member exits."""
+        exchange = SimpleNamespace(respond=lambda response: on_status(response.status))
+        self.machine.post(self._health_routes[path], HttpRequest("GET", path, ""), exchange)
 
     def stream(self, path: str, receiver: ResponseObserver) -> InProcessStream:
         """Opens a gRPC stream as root. It must be called on the member's event loop."""

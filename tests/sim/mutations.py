@@ -6,10 +6,12 @@ membership. Unit tests with a hand-written order of events miss such bugs.
 
 from typing import Final
 
+from rusd.api.http.health import HealthChecks
 from rusd.auth.store import AuthStore
 from rusd.extensions.audit.auditor import Auditor
 from rusd.maintenance.compactor import Compactor
 from rusd.maintenance.disk_full import DiskFullHandler
+from rusd.maintenance.service_probe import ServiceProbe
 from rusd.maintenance.space_quota import SpaceQuotaMonitor
 from rusd.membership.upgrade_finalizer import UpgradeFinalizer
 from rusd.mvcc.store.prefix_quotas import PrefixQuotaTable
@@ -218,6 +220,12 @@ MUTATIONS: Final[dict[str, FunctionMutation]] = {
         "self._proposer.resume_requests()",
         "pass",
         "full-disk",
+    ),
+    "ready-during-a-long-write-stall": FunctionMutation(
+        HealthChecks._check_linearizable_read, "self._probe.has_timed_out", "False", "long-faults"
+    ),
+    "doctor-misses-a-failing-member": FunctionMutation(
+        ServiceProbe.findings, "self.failure", "False", "long-faults"
     ),
     "serve-from-old-data": FunctionMutation(
         RaftCore._on_heartbeat,

@@ -26,6 +26,7 @@ REQUIRED_EVENTS: Final[Mapping[str, tuple[str, ...]]] = {
     "space-quota-exceeded": ("rejected",),
     "prefix-quotas": ("over a prefix quota", "kill", "snapshots"),
     "full-disk": ("disk is full", "errors"),
+    "long-faults": ("stall backend", "verdicts of failing members"),
     "outdated-disk": ("diverged",),
     "read-replicas": ("leaders forgotten",),
     "lasting-slowness": ("lasting slowness", "added", "WAL reads"),
@@ -63,6 +64,7 @@ BASE_SCHEDULE: Final = {
     "clock_drift": 0.0,
     "read_s": 0.0,
     "has_lasting_slowness": False,
+    "has_long_faults": False,
 }
 """A cheap, healthy cluster. The keys are fields of `cluster.Schedule`."""
 
@@ -224,6 +226,17 @@ SCENARIOS: Final[Mapping[str, Mapping[str, Any]]] = {
         "faults": ("disk is full",),
         "writers": 2,
         "client_pause_s": 0.2,
+    },
+    "long-faults": {
+        **BASE_SCHEDULE,
+        "faults": (
+            *("stall backend", "stall backend", "stall disk", "disk is full"),
+            *("cut one way", "drop inbound", "gray failure"),
+        ),
+        "has_long_faults": True,
+        "seconds": 60.0,
+        "fault_interval_s": 15.0,
+        "client_pause_s": 2.0,
     },
     "read-replicas": {
         **BASE_SCHEDULE,

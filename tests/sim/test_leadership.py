@@ -7,7 +7,7 @@ from itertools import permutations
 import pytest
 
 from rusd import is_compiled
-from rusd.maintenance.diagnostics import DoctorCheck
+from rusd.maintenance.diagnostics import DoctorCheck, run_checks
 from rusd.node.leadership.ranking import TransferReason
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, LeaseGrantRequest, MoveLeaderRequest
 from rusd.raft.message import MessageKind
@@ -73,7 +73,7 @@ class LeadershipTestbed(ClusterTestbed):
         return {x for x, each in self.members.items() if each.opened.consensus.links.write_obstacle}
 
     def link_findings(self, name: str) -> str:
-        found = [each for source in self.members[name].opened.diagnostics for each in source()]
+        found, _ = run_checks(self.members[name].opened.diagnostics)
         return "\n".join(each.message for each in found if each.check is DoctorCheck.LINKS)
 
 
@@ -154,6 +154,25 @@ def test_follower_that_cannot_forward_to_anyone_is_unready(bed: LeadershipTestbe
     assert "link to m1 is stalled" in bed.link_findings("m2")
     bed.network.gray_faults.clear()
     assert bed.world.run_until(lambda: not bed.unready(), 5)
+    bed.sleep(10)
+    assert not bed.link_findings("m2")
+
+
+def test_links_check_is_incomplete_while_two_followers_are_disconnected(
+    bed: LeadershipTestbed,
+) -> None:
+    def passes() -> bool:
+        _, incomplete = run_checks(bed.members["m2"].opened.diagnostics)
+        return DoctorCheck.LINKS not in incomplete and not bed.link_findings("m2")
+
+    bed.begin()
+    assert passes()
+    bed.network.partitions.add(frozenset(("m2", "m3")))
+    bed.sleep(10)
+    assert not passes()
+    bed.network.partitions.clear()
+    bed.sleep(10)
+    assert passes()
 
 
 @pytest.mark.parametrize(

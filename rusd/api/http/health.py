@@ -9,8 +9,10 @@ from urllib.parse import parse_qs
 
 from rusd.api import errors
 from rusd.api.http.router import get_only
+from rusd.maintenance.service_probe import ServiceProbe
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.node.error_reporter import CorruptionReporter
+from rusd.node.errors import ReadTimeoutError
 from rusd.node.leadership.links import LinkMonitor
 from rusd.node.read_barrier import ReadBarrier, ReadScope
 from rusd.node.replica import Replica
@@ -29,6 +31,7 @@ called exactly once.
 HealthCheck = Callable[[CheckCallback], None]
 
 _ALARMS: Final = ((NOSPACE, "NOSPACE"), (CORRUPT, "CORRUPT"))
+_CORRUPT_FILE: Final = "a read detected a corrupt data file"
 _DISK_SPACE_CHECK: Final = "disk_space"
 """The name of the /readyz check that fails while the WAL's disk is full. etcd has no such check, so
 to match its output, `?verbose` lists this one only when it fails.
@@ -57,6 +60,7 @@ class HealthChecks:
         describe_conflict: Callable[[], str],
         availability: RoleAvailability,
         links: LinkMonitor,
+        probe: ServiceProbe,
     ) -> None:
         """`describe_conflict` returns text for /health that explains why this member cannot serve:
         its Raft log conflicts with its peers', or quorum is lost. It returns "" otherwise.
@@ -68,6 +72,7 @@ class HealthChecks:
         self._alarms = alarms
         self._replica = replica
         self._links = links
+        self._probe = probe
         self._reads = reads
         self._corruption_reporter = corruption_reporter
         self.health_counts: Counter[bool] = Counter()
@@ -127,6 +132,8 @@ class HealthChecks:
             done("NO ROOM FOR THE LOG")
         elif serializable:
             self._check_serializable_read(lambda reason: done(reason and f"RANGE ERROR:{reason}"))
+        elif self._corruption_reporter.found and "CORRUPT" not in excluded:
+            done(f"CORRUPT: {_CORRUPT_FILE}")
         elif self._availability.unready_reason:
             done(f"STANDBY: {self._availability.unready_reason}")
         elif not self._replica.leader:
@@ -180,14 +187,19 @@ class HealthChecks:
         done("")
 
     def _check_linearizable_read(self, done: CheckCallback) -> None:
-        self._reads.wait(
-            ReadScope.LIVENESS,
-            lambda error: done("" if error is None else errors.status_of(error).message),
-        )
+        def on_read(error: Exception | None) -> None:
+            done("" if error is None else errors.status_of(error).message)
+
+        if self._probe.has_timed_out:
+            on_read(ReadTimeoutError())
+        else:
+            # A delayed write may be skipped only while the probe would notice a long delay.
+            scope = ReadScope.LIVENESS if self._probe.is_running else ReadScope.CLUSTER
+            self._reads.wait(scope, on_read)
 
     def _check_data_corruption(self, done: CheckCallback) -> None:
         if self._corruption_reporter.found:
-            done("a read detected a corrupt data file")
+            done(_CORRUPT_FILE)
         elif self._replica.divergence is not None:
             done(errors.DIVERGED.message)
         else:
@@ -218,16 +230,17 @@ def startup_routes(get_status: Callable[[], tuple[str, bool]]) -> dict[str, Http
         elif request.path.startswith("/v3/"):
             error = {"code": Code.UNAVAILABLE, "message": f"rusd: not serving: {reason}"}
             response = HttpResponse(503, json.dumps(error).encode(), "application/json")
-        elif request.path == "/livez" or "serializable=true" in request.query:
+        elif request.path.startswith("/livez") or (
+            request.path == "/health" and "serializable=true" in request.query
+        ):
             response = HttpResponse(200, b"ok\n")
         else:
             body = {"health": "false", "reason": f"STARTING: {reason}" if reason else "STARTING"}
             response = HttpResponse(503, json.dumps(body, separators=(",", ":")).encode() + b"\n")
         exchange.respond(response)
 
-    return dict.fromkeys(("/health", "/livez", "/readyz", "/metrics"), get_only(handle)) | {
-        "/v3/": handle
-    }
+    paths = "/health", "/livez", "/livez/serializable_read", "/readyz", "/metrics"
+    return dict.fromkeys(paths, get_only(handle)) | {"/v3/": handle}
 
 
 def _format_check_results(reasons: dict[str, str], request: HttpRequest) -> HttpResponse:

@@ -223,7 +223,7 @@ def _format_report(diagnosis: Diagnosis, notes: list[str]) -> Iterator[str]:
     width = max(map(len, DoctorCheck))
     for check in DoctorCheck:
         outcome = diagnosis.outcome(check)
-        reason = f" ({diagnosis.incomplete[check]})" if outcome is CheckOutcome.NOT_CHECKED else ""
+        reason = f" ({diagnosis.incomplete[check]})" if outcome is CheckOutcome.UNKNOWN else ""
         yield f"{check:{width}}  {outcome}{reason}"
     yield ""
     # A problem that several members share is printed once.
@@ -240,8 +240,8 @@ def _format_report(diagnosis: Diagnosis, notes: list[str]) -> Iterator[str]:
         yield f"Note: {note}."
         yield ""
     total = len(DoctorCheck)
-    skipped = sum(diagnosis.outcome(each) is CheckOutcome.NOT_CHECKED for each in DoctorCheck)
-    counts = f"{total} checks, {skipped} not checked" if skipped else f"{total} checks"
+    skipped = sum(diagnosis.outcome(each) is CheckOutcome.UNKNOWN for each in DoctorCheck)
+    counts = f"{total} checks, {skipped} unknown" if skipped else f"{total} checks"
     if problems:
         yield f"{len(problems)} problem{'s' if len(problems) > 1 else ''} found ({counts})."
     elif skipped:

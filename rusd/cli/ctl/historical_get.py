@@ -2,6 +2,7 @@
 archive (the cluster's continuous backup).
 """
 
+import time
 from collections.abc import Iterator
 from typing import Final
 
@@ -24,6 +25,7 @@ ARCHIVE_QUERY_TIMEOUT_S: Final = 1800.0
 """Timeout for a request that a member serves from the backup archive, used instead of
 --command-timeout.
 """
+_MAX_CLOCK_SKEW_S: Final = 1.0
 _HISTORY_UNAVAILABLE_ERRORS: Final = (
     "has been compacted",
     "does not know which revision was current",
@@ -60,6 +62,25 @@ def call_archive(
         raise
 
 
+def revision_at(client: CtlClient, at: pb.HistoryPoint) -> int:
+    """Resolves a point to a revision. Raises `CtlRequestError`.
+
+    A member cannot notice that its clock has always been wrong. So for a time, this also raises
+    `CommandError` unless the clock of this machine agrees.
+    """
+    sent_at = time.time()
+    response = client.call(REVISION_AT_METHOD, at)
+    clock = response.clock_ms / 1000
+    skew_s = max(sent_at - clock, clock - time.time())
+    if at.HasField("time") and skew_s > _MAX_CLOCK_SKEW_S:
+        raise CommandError(
+            f"the clocks of the member and of this machine differ by {skew_s:.0f} s, so the time "
+            "is ambiguous: correct the clock, use another member, or give a revision "
+            "(`rusd ctl history KEY` lists them)"
+        )
+    return response.revision
+
+
 def keys_at(
     client: CtlClient, key: bytes, end: bytes, at: pb.HistoryPoint, serializable: bool = False
 ) -> rpc.RangeResponse:
@@ -69,7 +90,7 @@ def keys_at(
     there is none. With `serializable`, a standby does not need its source.
     """
     try:
-        revision = client.call(REVISION_AT_METHOD, at).revision
+        revision = revision_at(client, at)
         return client.call(
             RANGE,
             rpc.RangeRequest(key=key, range_end=end, revision=revision, serializable=serializable),

@@ -14,7 +14,12 @@ from rusd.cli.ctl.diff_format import change_type, diff_lines, format_key
 from rusd.cli.ctl.endpoint import call_each_endpoint, cluster_flag, target_endpoints
 from rusd.cli.ctl.errors import CommandError, CtlRequestError, bad_arguments_error
 from rusd.cli.ctl.flags import SECONDS, TEXT, TIME_SPEC_HELP, UINT, flag, switch
-from rusd.cli.ctl.historical_get import call_archive, diff_from_archive, is_history_unavailable
+from rusd.cli.ctl.historical_get import (
+    call_archive,
+    diff_from_archive,
+    is_history_unavailable,
+    revision_at,
+)
 from rusd.cli.ctl.session import CommandSession
 from rusd.cli.ctl.time_spec import format_local_time, parse_time_spec
 from rusd.cli.table import format_size
@@ -312,6 +317,17 @@ def fetch_diff(
     `before` and `after`. Falls back to the backup archive if either is compacted.
     """
     request = pb.DiffRequest(prefix=prefix, before=before, after=after)
+    for point in request.before, request.after:
+        if point.HasField("time"):
+            try:
+                point.revision = revision_at(client, point)
+            except CtlRequestError as error:
+                if not is_history_unavailable(error):
+                    raise
+                # Only the start of a diff may precede the first write, which Diff finds out.
+                if point is request.after:
+                    yield from diff_from_archive(client, prefix, before, after)
+                    return
     while True:
         try:
             response = client.call(DIFF_METHOD, request)

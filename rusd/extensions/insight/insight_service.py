@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from contextlib import ExitStack
 from heapq import heappop, heappush
 from itertools import chain, islice
-from time import monotonic
+from time import monotonic, time
 from typing import Any, Final
 
 from rusd.api import errors
@@ -330,7 +330,8 @@ class InsightService:
     # RevisionAt.
 
     def _revision_at(self, call: Call[pb.HistoryPoint]) -> pb.RevisionAtResponse:
-        return pb.RevisionAtResponse(revision=self._resolve_revision(call.request))
+        revision = self._resolve_revision(call.request)
+        return pb.RevisionAtResponse(revision=revision, clock_ms=int(1000 * time()))
 
     def _resolve_revision(self, point: pb.HistoryPoint) -> int:
         """Returns the revision for `point`, which holds either a time or a revision (0 for the

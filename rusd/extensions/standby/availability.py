@@ -109,7 +109,7 @@ class Availability:
         """See `RoleAvailability.log_in_to_primary`."""
         return await log_in_to_primary(self._context, self._monitor, name, password)
 
-    def copied_until(self) -> float:
+    def copied_until(self) -> float | None:
         """See `RoleAvailability.copied_until`."""
         return self._monitor.copied_until()
 

@@ -135,7 +135,7 @@ class RemoteMonitor:
         self._unreached: deque[_LagSample] = deque()
         """Observed revisions that this member lacks, each with the time when it was first seen."""
         self._primary_revisions: deque[_LagSample] = deque(maxlen=_MAX_LAG_SAMPLES)
-        """The source's revisions while it was the primary, each with a Unix time just before."""
+        """The source's revisions while it was the primary, each with a time just before."""
 
     def close(self) -> None:
         """Closes the connection, and forgets the observations."""
@@ -173,7 +173,7 @@ class RemoteMonitor:
         context = self._context
         cluster = self._current_cluster()
         copied = context.keyspace.revision if context.role.is_standby else 0
-        started_at = context.environment.time()
+        started_at = self._now()
         try:
             source = await cluster.observe(
                 with_auth, partial(check_history, context.state(), copied)
@@ -239,11 +239,11 @@ class RemoteMonitor:
             callback()
         self._context.wake()
 
-    def copied_until(self) -> float:
-        """Returns a Unix time up to which this standby has all writes of its source, or 0."""
+    def copied_until(self) -> float | None:
+        """See `RoleAvailability.copied_until`."""
         own = self._context.keyspace.revision
         samples = reversed(self._primary_revisions)
-        return next((each.seen_at for each in samples if each.revision <= own), 0.0)
+        return next((each.seen_at for each in samples if each.revision <= own), None)
 
     def _drop_reached(self) -> None:
         while self._unreached and self._unreached[0].revision <= self._context.keyspace.revision:

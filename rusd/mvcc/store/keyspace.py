@@ -215,6 +215,10 @@ class Keyspace:
         if self.change_capture is change_capture:
             self.change_capture = None
 
+    def resize_cache(self, cache_bytes: int) -> None:
+        """Changes the size of the value cache. It shrinks as new values replace the old ones."""
+        self.state.generation_bytes = cache_bytes // 2
+
     def swap_state(self, other: "Keyspace") -> None:
         """Exchanges backend, key index and caches with `other`, in order to install a snapshot.
 

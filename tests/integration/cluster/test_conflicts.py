@@ -14,6 +14,7 @@ import grpc
 import pytest
 
 from rusd.pb import rpc_pb2 as rpc
+from tests.integration.cluster.test_doctor import wait_for_verdicts
 from tests.support.cluster.calls import call_any_member, call_member
 from tests.support.cluster.guards import (
     TIMEOUT_S,
@@ -106,6 +107,7 @@ def test_volumes_that_are_mounted_late_win_and_nothing_is_quarantined(tmp_path: 
         wait_unhealthy(third, "history conflicts")
         mount_volume(third)
         wait_one_cluster(cluster)
+        wait_for_verdicts(*cluster.members, history="ok")
         assert not any(map(quarantined, cluster.members))
 
 

@@ -14,6 +14,7 @@ import pytest
 from rusd.mvcc.store.backend import EVENTS_TABLE, LATEST_TABLE
 from rusd.pb import rpc_pb2 as rpc
 from rusd.storage.engine import Engine
+from tests.integration.cluster.test_doctor import wait_for_verdicts
 from tests.support.cluster.calls import MemberChannel, call_member, wait_promoted
 from tests.support.members import Member, running_cluster, running_member, rusd_command, wait_for
 from tests.support.methods import WATCH_METHOD
@@ -155,6 +156,9 @@ def test_corrupt_values_fail_reads_and_the_member_is_replaced(
         readable = _readable(corrupted)
         assert 0 < readable.count(False) < KEYS / 2
         assert "data_corruption failed" in _readiness(corrupted)
+        with pytest.raises(urllib.error.HTTPError, match="503"):
+            corrupted.get("/health")
+        wait_for_verdicts(leader, checksums="problem", quarantine="ok")
         lines = [
             line for line in corrupted.log.splitlines() if "failed to read corrupt data" in line
         ]
@@ -179,6 +183,11 @@ def test_corrupt_values_fail_reads_and_the_member_is_replaced(
             for member in cluster.members
         }
         assert len(hashes) == 1
+        assert corrupted.wait_ready().get("/readyz") == b"ok\n"
+        wait_for_verdicts(leader, checksums="ok", quarantine="problem")
+        (quarantine,) = corrupted.data_dir.glob("aside-*")
+        quarantine.rename(tmp_path / "quarantine")
+        wait_for_verdicts(leader, quarantine="ok")
 
 
 def test_repeated_corruption_stops_the_member_on_the_same_day_and_is_repaired_later(

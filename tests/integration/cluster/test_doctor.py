@@ -2,16 +2,24 @@
 
 import gc
 import json
+import os
+import shutil
 from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
+from tempfile import TemporaryFile
 from typing import Any
 
+import pytest
+
+from rusd.cli.ctl.doctor import doctor as doctor_command
 from rusd.maintenance.diagnostics import DoctorCheck
 from rusd.pb import rpc_pb2 as rpc
 from rusd.raft.message import Divergence
 from rusd.storage.engine import Engine
 from rusd.storage.quarantine import write_divergence
+from tests.support.certificates import Certificates
+from tests.support.cli_runner import invoke_cli
 from tests.support.cluster.calls import call_member, status
 from tests.support.cluster.guards import rusd
 from tests.support.members import (
@@ -22,6 +30,8 @@ from tests.support.members import (
     rusd_command,
     wait_for,
 )
+from tests.support.requirements import require_program
+from tests.support.wall_clock import WallClock
 
 
 def doctor(
@@ -50,7 +60,7 @@ def doctor_when_responsive(
     def is_responsive() -> bool:
         reports.append(doctor(*members, command=command))
         checks, _ = reports[-1]
-        return checks["hashes"] != "not checked" and all(
+        return checks["hashes"] != "unknown" and all(
             checks[each] != "problem" for each in ("members", "quorum", "clocks")
         )
 
@@ -58,8 +68,25 @@ def doctor_when_responsive(
     return reports[-1]
 
 
+def wait_for_verdicts(*members: Member, **expected: str) -> None:
+    """Waits until checks have these statuses. An underscore in a name stands for a hyphen."""
+    arguments = ["-w", "json", f"--endpoints={','.join(x.client_url for x in members)}"]
+    certificates = members[0].certificates
+
+    def is_reached() -> bool:
+        done = invoke_cli(
+            doctor_command, arguments, env=certificates.etcdctl_env if certificates else None
+        )
+        checks = json.loads(done.stdout)["checks"]
+        return expected.items() <= {(x["id"].replace("-", "_"), x["status"]) for x in checks}
+
+    wait_for(is_reached, 60, f"the verdicts {expected}")
+
+
 def test_doctor_warns_until_there_is_a_backup_and_compaction(tmp_path: Path) -> None:
     with running_member(rusd_command(), tmp_path) as member:
+        wait_for_verdicts(member, compaction="unknown")
+        call_member(member, rpc.PutRequest(key=b"k"), rpc.PutResponse)
         _, findings = doctor(member)
         assert [(each["check"], each["severity"], each["member"]) for each in findings] == [
             ("backup", "warning", ""),
@@ -93,7 +120,7 @@ def test_doctor_reports_through_failed_diverged_and_leaderless_members(tmp_path:
         checks, findings = doctor(first, second)
         assert first.endpoint in findings[0]["message"]
         assert [checks[each] for each in ("endpoints", "members", "hashes", "quarantine")] == [
-            *("problem", "problem", "not checked", "not checked")
+            *("problem", "problem", "unknown", "unknown")
         ]
 
         write_divergence(first.data_dir, Divergence(ids[0], ids[1], revision, is_loss=True))
@@ -106,6 +133,7 @@ def test_doctor_reports_through_failed_diverged_and_leaderless_members(tmp_path:
         leader.kill()
         _, findings = doctor(second)
         assert any("quorum is lost" in each["message"] for each in findings)
+        wait_for_verdicts(second, quorum="problem", alarms="unknown")
 
 
 def test_commands_that_doctor_recommends_remove_its_findings(tmp_path: Path) -> None:
@@ -114,7 +142,7 @@ def test_commands_that_doctor_recommends_remove_its_findings(tmp_path: Path) -> 
         assert any(f"`etcdctl {command}`" in each for each in remedies), remedies
         done = rusd("ctl", f"--endpoints={member.endpoint}", *command.split(), *arguments)
         assert done.returncode == 0, done.stderr
-        assert doctor(member)[0][check] != "problem"
+        assert doctor(member)[0][check] == "ok"
 
     with running_member(rusd_command(), tmp_path) as member:
         own_id = status(member).header.member_id
@@ -164,6 +192,11 @@ def test_doctor_detects_members_with_different_data(tmp_path: Path) -> None:
         gc.collect()
         _, findings = doctor_when_responsive(cluster.start().members[0])
         assert (findings[0]["check"], findings[0]["member"]) == ("hashes", "m3")
+        wrong = cluster.members[2]
+        wrong.stop()
+        wrong.data_dir.rename(tmp_path / "wrong")
+        wrong.launch()
+        wait_for_verdicts(*cluster.members, hashes="ok", voters="ok", members="ok")
 
 
 def test_doctor_at_a_learner_reports_the_first_members_bootstrap_flags(tmp_path: Path) -> None:
@@ -173,3 +206,74 @@ def test_doctor_at_a_learner_reports_the_first_members_bootstrap_flags(tmp_path:
             learner.launch()
             _, findings = doctor_when_responsive(learner.wait_ready(healthy=False))
         assert (findings[0]["check"], findings[0]["member"]) == ("bootstrap-flags", first.name)
+        first.stop()
+        first.flags = [f"--join={learner.peer_url}"]
+        with closing(learner):
+            learner.launch()
+            wait_for_verdicts(first.start(), bootstrap_flags="ok")
+
+
+def test_doctor_tells_clusters_with_equal_ids_from_one_member_with_two_endpoints(
+    tmp_path: Path,
+) -> None:
+    with (
+        running_member(rusd_command(), tmp_path / "one") as one,
+        closing(Member(rusd_command(), tmp_path / "clone")) as clone,
+    ):
+        one.stop()
+        shutil.copytree(one.data_dir, clone.data_dir)
+        assert status(one.start()).header.member_id == status(clone.start()).header.member_id
+        wait_for_verdicts(one, clone, history="problem", hashes="unknown", quorum="unknown")
+        done = rusd("doctor", "-w", "json", f"--endpoints={one.endpoint},{one.client_url}")
+        assert {"id": "history", "status": "ok", "reason": ""} in json.loads(done.stdout)["checks"]
+
+
+def test_doctor_follows_outages_clocks_and_the_number_of_voters(tmp_path: Path) -> None:
+    clock = WallClock(tmp_path / "clock")
+    checks = "endpoints", "members", "quorum", "clocks", "voters", "links", "alarms"
+    with closing(
+        Cluster(rusd_command(), tmp_path, flags=["--strict-reconfig-check=false"])
+    ) as cluster:
+        first, second, third = members = cluster.members
+        first.environment = clock.environment
+        cluster.start()
+        wait_for_verdicts(*members, **dict.fromkeys(checks, "ok"))
+        clock.set_error(60)
+        wait_for_verdicts(*members, clocks="problem")
+        clock.set_error(0)
+        third.kill()
+        wait_for_verdicts(*members, **dict.fromkeys(checks[:3], "problem"), clocks="unknown")
+        third.start()
+        absent = rpc.MemberAddRequest(peerURLs=["http://127.0.0.1:1"])
+        added = call_member(second, absent, rpc.MemberAddResponse).member
+        wait_for_verdicts(*members, voters="problem")
+        call_member(second, rpc.MemberRemoveRequest(ID=added.ID), rpc.MemberRemoveResponse)
+        wait_for_verdicts(*members, **dict.fromkeys(checks, "ok"))
+
+
+def test_doctor_follows_expiring_and_unloaded_certificates(tmp_path: Path) -> None:
+    certificates = Certificates.generate(tmp_path / "certs")
+    with closing(Member(rusd_command(), tmp_path, certificates=certificates)) as member:
+        wait_for_verdicts(member.start(), certificates="ok")
+        for days, verdict in (10, "problem"), (100, "ok"):
+            certificates.renew((), days)
+            wait_for_verdicts(member, certificates=verdict)
+        for name in "server.key", "peer.key", "crl.der":
+            moved = Path(certificates[name]).rename(tmp_path / name)
+            wait_for_verdicts(member, certificates="problem")
+            moved.rename(certificates[name])
+            wait_for_verdicts(member, certificates="ok")
+
+
+@pytest.mark.parametrize("small", ["data", "wal"])
+def test_doctor_follows_the_free_space_of_both_volumes(tmp_path: Path, small: str) -> None:
+    volume = tmp_path / small
+    volume.mkdir()
+    script = f'mount -t tmpfs -o size=700m,mode=700 volume {volume} && exec "$@"'
+    command = require_program("unshare"), "-rm", "sh", "-c", script, "sh", *rusd_command()
+    with running_member(command, tmp_path, [f"--wal-dir={tmp_path / 'wal'}"]) as member:
+        wait_for_verdicts(member, disk_space="ok")
+        with TemporaryFile(dir=f"/proc/{member.pid}/root{volume}") as ballast:
+            os.posix_fallocate(ballast.fileno(), 0, 200 << 20)
+            wait_for_verdicts(member, disk_space="problem")
+        wait_for_verdicts(member, disk_space="ok")

@@ -13,7 +13,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime.replicated_rules import FENCE_PREFIX
 from tests.conftest import StartMember
-from tests.integration.cluster.test_doctor import doctor
+from tests.integration.cluster.test_doctor import doctor, wait_for_verdicts
 from tests.support.cluster.calls import call_member, status
 from tests.support.cluster.guards import rusd
 from tests.support.members import Cluster, Member, rusd_command, wait_for
@@ -65,7 +65,10 @@ def test_metrics_and_doctor_follow_a_standby_until_it_stops(start_member: StartM
     (finding,) = (each for each in doctor(standby)[1] if each["check"] == "standby")
     assert "Check the source" in finding["remedy"]
     assert not status(standby).errors
+    source.start()
+    wait_for_verdicts(standby, standby="ok")
 
+    source.kill()
     source.data_dir.rename(source.directory / "lost")
     source.start()
     wait_for_metric(standby, "rusd_standby_phase", phase="stopped")
@@ -115,7 +118,7 @@ def test_every_member_shows_why_the_leader_cannot_seed(
             wait_for(partial(reports_problem, member), _TIMEOUT_S, "the leader's problem")
             assert metric(member, "rusd_standby_copy_incomplete") == 1
         checks, findings = doctor(*cluster.members)
-        assert (checks["hashes"], checks["backup"]) == ("not checked", "not checked")
+        assert (checks["hashes"], checks["backup"]) == ("unknown", "unknown")
         assert (checks["standby"], checks["compaction"]) == ("problem", "ok"), findings
         for member in cluster.members:
             (member.data_dir / "standby").unlink()

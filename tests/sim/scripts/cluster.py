@@ -21,6 +21,8 @@ from tests.sim.prefix_quota_clients import PrefixQuotaWorkload
 from tests.sim.scenarios import BASE_SCHEDULE
 from tests.sim.scripts.script import Script, script
 from tests.sim.slowness import Slowness, SlownessCheck
+from tests.sim.verdicts import VerdictJudge
+from tests.sim.violation import require
 from tests.support.extensions import archiver_of
 
 _SCHEDULE: Final = {**BASE_SCHEDULE, "faults": (), "client_timeout_s": 10.0, "lease_ttls_s": (2,)}
@@ -104,6 +106,20 @@ class ClusterScripts(SimulatedCluster):
             lambda: replica.raw.commit >= replica.applied_index + 2,
             "a committed put waits for the range delete",
         )
+
+    @script("ready-during-a-long-write-stall", "doctor-misses-a-failing-member", members=1)
+    def short_and_long_write_stall(self) -> None:
+        (member,) = self._roles()
+        self.verdict_judge = VerdictJudge(self)
+        observations = self.verdict_judge.observations[member.machine]
+        self._stall_backend(member, 6)
+        self.sleep(8.5)
+        for seen in observations:
+            is_healthy = list(seen.statuses.values()) == [200] * 3 and seen.is_missed_by_doctor
+            require(is_healthy, "a short stall changes a verdict:", seen)
+        self._stall_backend(member, 40)
+        self.sleep(40)
+        self.expect(sum(each.has_write_failed for each in observations) > 30, "all writes fail")
 
     @script("audit-the-wrong-revision", has_audit_log=True)
     def audited_put_through_follower(self) -> None:

@@ -177,7 +177,7 @@ async def test_shutdown_ends_watch_streams(tmp_path: Path) -> None:
 
 def limit_watcher_memory(member: RunningMember, size_bytes: int) -> None:
     pool = member.services.watch._pool
-    pool._plan = replace(pool._plan, pool_bytes=size_bytes + 100_000, min_share_bytes=100_000)
+    pool.plan = replace(pool.plan, pool_bytes=size_bytes + 100_000, min_share_bytes=100_000)
 
 
 def open_stream(member: RunningMember, remote: str) -> WatchServiceHarness:

@@ -62,7 +62,7 @@ def test_member_checks_do_not_pass_without_each_members_report() -> None:
     ):
         diagnosis = diagnose_views(response)
         for check in set(DoctorCheck) - CLUSTER_CHECKS:
-            assert diagnosis.outcome(check) is CheckOutcome.NOT_CHECKED
+            assert diagnosis.outcome(check) is CheckOutcome.UNKNOWN
             assert diagnosis.incomplete[check] == f"m3 {reason}"
 
 
@@ -129,7 +129,7 @@ def test_failed_endpoint_is_a_finding_beside_the_report_of_another() -> None:
     assert [each.message for each in diagnosis.findings] == [
         "the request to e1 failed: waiting for m2"
     ]
-    assert diagnosis.outcome(DoctorCheck.HISTORY) is CheckOutcome.NOT_CHECKED
+    assert diagnosis.outcome(DoctorCheck.HISTORY) is CheckOutcome.UNKNOWN
     assert diagnosis.outcome(DoctorCheck.QUORUM) is CheckOutcome.OK
     assert CheckOutcome.OK not in map(diagnose_views("waiting for m2").outcome, DoctorCheck)
 
@@ -176,9 +176,9 @@ def test_hash_check_compares_only_equal_revision_ranges() -> None:
 
     assert with_third(HashKVResponse(hash=1)).outcome(DoctorCheck.HASHES) is CheckOutcome.OK
     assert checks_and_members(with_third(HashKVResponse(hash=2))) == [("hashes", "m3")]
-    assert with_third("timeout").outcome(DoctorCheck.HASHES) is CheckOutcome.NOT_CHECKED
+    assert with_third("timeout").outcome(DoctorCheck.HASHES) is CheckOutcome.UNKNOWN
     compacted = HashKVResponse(hash=2, compact_revision=5)
-    assert with_third(compacted).outcome(DoctorCheck.HASHES) is CheckOutcome.NOT_CHECKED
+    assert with_third(compacted).outcome(DoctorCheck.HASHES) is CheckOutcome.UNKNOWN
 
 
 def test_no_remedy_disarms_a_fence_or_repairs_a_member_for_it() -> None:
@@ -210,3 +210,9 @@ def test_standby_status_through_a_follower_has_the_leaders_current_problem() -> 
         status = standby_pb2.StatusResponse(state=standby_pb2.State(version=version))
         add_other_members(status, response)
         assert status.problem == problem
+
+
+def test_backup_that_is_dated_in_the_future_does_not_pass() -> None:
+    view = cluster_view(1)
+    view.members[0].report.last_backup = NOW + 3600
+    assert diagnose_views(view).outcome(DoctorCheck.BACKUP) is CheckOutcome.PROBLEM

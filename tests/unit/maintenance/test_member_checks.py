@@ -12,18 +12,28 @@ from rusd.auth.store import AuthStore
 from rusd.config import load
 from rusd.config.url import parse_urls
 from rusd.maintenance import member_checks
-from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
+from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity, run_checks
 from rusd.mvcc.store.errors import CorruptBackendError
 from rusd.pb.rpc_pb2 import CompactionRequest, Member, PutRequest
-from tests.support.inprocess_member import RunningMember, running
+from rusd.server.root_password import enable_auth
+from rusd.statemachine.entry import RequestKind
+from tests.support.inprocess_cluster import BlockableDisk
+from tests.support.inprocess_member import RunningMember, running, until
 
 
 def findings(member: RunningMember, check: DoctorCheck) -> list[Finding]:
-    return [each for source in member.diagnostics for each in source() if each.check is check]
+    return [each for each in run_checks(member.diagnostics)[0] if each.check is check]
+
+
+def incomplete(member: RunningMember) -> dict[str, str]:
+    return run_checks(member.diagnostics)[1]
 
 
 async def test_default_member_reports_only_missing_compaction(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
+        assert incomplete(member).keys() == {DoctorCheck.COMPACTION}
+        assert not findings(member, DoctorCheck.COMPACTION), "kube-apiserver may come to compact"
+        await member.request(PutRequest(key=b"k"))
         found = [(each.check, each.severity) for source in member.diagnostics for each in source()]
         assert found == [(DoctorCheck.COMPACTION, Severity.WARNING)]
 
@@ -39,6 +49,8 @@ async def test_space_quota_check_reports_usage_and_then_the_excess(tmp_path: Pat
 
         assert "% of its quota; writes stop at 100%" in await written(880_000)
         assert "% of its quota; 0.2 MiB must be freed" in await written(200_000)
+    async with running(tmp_path, "--quota-backend-bytes=9000000") as member:
+        assert not findings(member, DoctorCheck.QUOTA)
 
 
 async def test_disk_checks_report_fsync_and_free_space(tmp_path: Path) -> None:
@@ -147,3 +159,55 @@ def test_peer_auth_check_reports_an_open_peer_port_beside_client_auth(
     auth = AuthStore()
     auth.enabled = rbac
     assert len(list(member_checks.check_peer_auth(config, auth))) == is_reported
+
+
+async def test_peer_auth_check_follows_auth_and_the_listener(tmp_path: Path) -> None:
+    async with running(tmp_path, "--listen-peer-urls=http://0.0.0.0:2380") as member:
+        assert not findings(member, DoctorCheck.PEER_AUTH)
+        await enable_auth(member, member.services.password_hasher, "password", member.log)
+        assert findings(member, DoctorCheck.PEER_AUTH)
+    async with running(tmp_path) as member:
+        assert not findings(member, DoctorCheck.PEER_AUTH)
+
+
+async def test_fsync_check_reports_a_write_that_has_not_returned(tmp_path: Path) -> None:
+    async with running(tmp_path, "--heartbeat-interval=20", "--election-timeout=100") as member:
+        disk = BlockableDisk(member.wal)
+        disk.block()
+        member.submit(RequestKind.PUT, PutRequest(key=b"k"))
+        await until(lambda: findings(member, DoctorCheck.FSYNC), "the finding")
+        disk.unblock()
+        await until(lambda: not findings(member, DoctorCheck.FSYNC), "its end")
+
+
+async def test_fsync_check_judges_only_recent_fsyncs(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        for count, seconds, is_reported in (
+            *((10, 0.5, True), (100_000, 0.001, False), (500, 0.001, False)),
+            *((500, 0.5, True), (0, 0.0, True), (500, 0.001, False)),
+        ):
+            for _ in range(count):
+                member.wal.fsync_seconds.observe(seconds)
+            member.jobs.disk_stall_monitor.end_fsync_window()
+            assert bool(findings(member, DoctorCheck.FSYNC)) == is_reported, (count, seconds)
+
+
+async def test_checks_are_incomplete_while_a_directory_is_unreadable(tmp_path: Path) -> None:
+    wal = tmp_path / "wal"
+    async with running(tmp_path / "data", f"--wal-dir={wal}") as member:
+        before = incomplete(member)
+        moved = wal.rename(tmp_path / "moved")
+        wal.symlink_to(wal)
+        assert incomplete(member).keys() - before == {"quarantine", "disk-space"}
+        wal.unlink()
+        moved.rename(wal)
+        assert incomplete(member) == before
+
+
+async def test_checksum_check_is_incomplete_while_scrubs_fail(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        with patch.object(member.engine, "checkpoint", side_effect=OSError("no space")):
+            member.jobs.scrubber.request_urgent_pass()
+            await until(lambda: "no space" in incomplete(member).get("checksums", ""), "a failure")
+        member.jobs.scrubber.request_urgent_pass()
+        await until(lambda: "checksums" not in incomplete(member), "a complete pass")

@@ -1,16 +1,19 @@
 """The index from revisions to times: across restarts, after write errors, and with many samples."""
 
 import time
+from bisect import bisect_right
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from pathlib import Path
+from random import Random
 
 import pytest
 
 from rusd.maintenance import revision_times
 from rusd.maintenance.revision_times import RevisionTimeIndex
 from rusd.mvcc.store.errors import UnknownTimeError
+from rusd.node.environment import Environment
 from rusd.pb.rpc_pb2 import PutRequest
 from tests.support.inprocess_cluster import running_trio
 from tests.support.inprocess_member import ManualClock, until
@@ -30,15 +33,22 @@ class TimeIndexHarness:
         self.opened = opened
         self.path = path
         self.clock = ManualClock()
+        """The true time."""
+        self.clock_error_s = 0.0
+        self.booted_at = 0.0
         self.restart()
         self.run_one_second(0, elapsed_s=0)
+
+    def monotonic(self) -> float:
+        return self.clock.now - self.booted_at
 
     def restart(self) -> None:
         self.background = ThreadPoolExecutor(1)
         keyspace = self.opened.keyspace
-        self.times = RevisionTimeIndex(
-            self.path, keyspace, self.background, lambda _: None, self.clock
+        environment = Environment(
+            now=self.monotonic, time=lambda: self.clock.now + self.clock_error_s
         )
+        self.times = RevisionTimeIndex(self.path, keyspace, self.background, environment)
         self.times.start()
 
     def run_one_second(self, puts: int, elapsed_s: int = 1) -> None:
@@ -49,7 +59,7 @@ class TimeIndexHarness:
         for _ in range(puts):
             self.opened.execute(PutRequest(key=b"k"))
         self.clock.now += elapsed_s
-        self.times.confirm(self.clock.now)
+        self.times.confirm(self.monotonic())
         self.background.submit(lambda: None).result()
 
     def crash(self) -> None:
@@ -70,7 +80,7 @@ async def test_revision_times_survive_a_crash(opened: KeyspaceHarness, tmp_path:
         with pytest.raises(UnknownTimeError, match="1970-01-01T00:16:40Z"):
             harness.times.revision_at(999)
         harness.crash()
-    harness.path.write_bytes(harness.path.read_bytes()[:24] * 2)
+    harness.path.write_bytes(harness.path.read_bytes()[:48] * 2)
     harness.crash()
     assert harness.times.time_of(6) == 0, "a corrupt file is ignored"
 
@@ -96,7 +106,7 @@ async def test_old_samples_are_thinned_out(
     for _ in range(1000):
         harness.run_one_second(1)
     harness.crash()
-    assert harness.path.stat().st_size <= 24 * 100
+    assert harness.path.stat().st_size <= 24 * 101
     for revision in range(2, 1002):
         late = harness.times.time_of(revision) - 999 - revision
         age = 1001 - revision
@@ -139,6 +149,7 @@ async def test_partitioned_member_does_not_vouch_for_its_revision(tmp_path: Path
     async with running_trio(tmp_path) as trio:
         for member in trio:
             member.jobs.revision_times.start()
+            member.jobs.service_probe.start()
         trio.isolate(3)
         await trio[1].write(b"missed")
         at = int(time.time()) + 3
@@ -150,3 +161,92 @@ async def test_partitioned_member_does_not_vouch_for_its_revision(tmp_path: Path
 
         await until(lambda: knows(2), "a connected follower knows the revision")
         assert not knows(3)
+
+
+class Timeline:
+    """A cluster's writes at true times, and one member that follows them with a faulty clock."""
+
+    def __init__(self, member: TimeIndexHarness, rng: Random) -> None:
+        self._member = member
+        self._rng = rng
+        self._written_at = [0.0] * member.opened.keyspace.revision
+        self._reads: list[tuple[float, int]] = []
+        """The monotonic start and the revision of each linearizable read in flight."""
+
+    def elapse(self, seconds: float) -> None:
+        """Lets the cluster write, without the member."""
+        clock = self._member.clock
+        count = self._rng.choice((0, 0, 1, 3))
+        self._written_at += sorted(clock.now + seconds * self._rng.random() for _ in range(count))
+        clock.now += seconds
+
+    def follow(self, seconds: int, lag_s: int = 0) -> None:
+        """Lets the member read once a second, and complete each read `lag_s` later."""
+        member = self._member
+        for _ in range(seconds):
+            self.elapse(self._rng.uniform(1, 1.05))
+            self._reads.append((member.monotonic(), len(self._written_at)))
+            while len(self._reads) > lag_s:
+                started_at, revision = self._reads.pop(0)
+                while member.opened.keyspace.revision < revision:
+                    member.opened.execute(PutRequest(key=b"k"))
+                member.times.confirm(started_at)
+                member.background.submit(lambda: None).result()
+
+    def inject_fault(self) -> None:
+        member = self._member
+        rng = self._rng
+        fault = rng.choice(("step", "pause", "suspend", "stop", "crash", "reboot"))
+        seconds = 0 if fault == "step" else rng.choice((0.5, 4, 20))
+        if fault == "stop":
+            member.times.stop()
+        self.elapse(seconds)
+        if fault == "step" or rng.random() < 0.3:
+            error_s = rng.choice((-1, 1)) * rng.choice((0.4, 3, 6, 30, 600))
+            is_corrected = member.clock_error_s and rng.random() < 0.8
+            member.clock_error_s = 0 if is_corrected else error_s
+        if fault == "suspend":  # the monotonic clock stands still
+            member.booted_at += seconds
+        elif fault == "reboot":
+            member.booted_at = member.clock.now - rng.random() / 2
+        if fault in ("stop", "crash", "reboot"):
+            self._reads.clear()
+            member.crash()
+
+    def check(self, at: int) -> None:
+        """Requires a revision that was current around `at`. Raises UnknownTimeError."""
+        oldest, newest = (bisect_right(self._written_at, at + each) for each in (-2, 2))
+        assert oldest <= self._member.times.revision_at(at) <= newest, at
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_time_resolves_to_the_true_revision_or_is_unknown(
+    opened: KeyspaceHarness, tmp_path: Path, seed: int
+) -> None:
+    rng = Random(seed)
+    member = TimeIndexHarness(opened, tmp_path / "times")
+    timeline = Timeline(member, rng)
+    for _ in range(40):
+        timeline.inject_fault()
+        timeline.follow(rng.choice((0, 1, 5, 15)), lag_s=rng.choice((0, 0, 1, 8)))
+        if not member.clock_error_s:  # otherwise `rusd ctl` rejects the response
+            now = int(member.clock.now)
+            for at in (*range(now - 60, now + 1), *rng.sample(range(now), 40)):
+                with suppress(UnknownTimeError):
+                    timeline.check(at)
+    member.clock_error_s = 0
+    timeline.follow(10)
+    for age_s in range(5):
+        timeline.check(int(member.clock.now) - age_s)
+
+
+def test_reboot_keeps_the_times_of_revisions_only_for_display(
+    opened: KeyspaceHarness, tmp_path: Path
+) -> None:
+    harness = TimeIndexHarness(opened, tmp_path / "times")
+    harness.run_one_second(1)
+    harness.booted_at = harness.clock.now
+    harness.crash()
+    assert (harness.times.time_of(2), harness.times.current_until) == (1001, 1001)
+    with pytest.raises(UnknownTimeError, match="its machine was started"):
+        harness.times.revision_at(1001)

@@ -8,13 +8,16 @@ from typing import Any
 
 import pytest
 
+from rusd.api import errors
 from rusd.node.leadership.ranking import TransferReason
+from rusd.node.proposer import ProposalLimits
 from rusd.node.read_barrier import ReadScope
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime.steps import Steps
 from rusd.statemachine.entry import RequestKind
 from tests.support.inprocess_cluster import running_trio
 from tests.support.inprocess_member import ResponseRecorder, RunningMember, running, until
+from tests.unit.api.test_full_disk import get_health
 
 
 @contextmanager
@@ -127,3 +130,24 @@ async def test_long_write_stall_counts_as_a_disk_stall(tmp_path: Path) -> None:
         await member.proposer.wait_idle()
         monitor._poll()
         assert not monitor._is_stalled
+
+
+async def test_member_is_unhealthy_but_live_once_a_stall_outlasts_the_request_timeout(
+    tmp_path: Path,
+) -> None:
+    async def statuses() -> list[int]:
+        paths = "/health", "/readyz", "/readyz/linearizable_read", "/livez"
+        return [(await get_health(member, path)).status for path in paths]
+
+    async with running(tmp_path, limits=ProposalLimits(request_timeout_s=1.0)) as member:
+        probe = member.jobs.service_probe
+        with write_stall(member):
+            member.put(ResponseRecorder(), 1)
+            await until(lambda: probe.failure, "the probe times out")
+            assert await statuses() == [503, 503, 503, 200]
+            assert (await get_health(member, "/health", "serializable=true")).status == 200
+            assert await member.request(rpc.AlarmRequest()) == errors.TIMEOUT
+            assert "stalled" in (await member.request(rpc.StatusRequest())).errors[0]
+        await until(lambda: not probe.failure, "the member recovers")
+        assert await statuses() == [200] * 4
+        assert not (await member.request(rpc.AlarmRequest())).alarms

@@ -1,6 +1,7 @@
 """Behaviour that all gRPC methods of a member share."""
 
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -39,3 +40,16 @@ async def test_extension_cannot_serve_anonymous_calls_or_replace_an_rpc(
     async with running(tmp_path) as member:
         with pytest.raises(ValueError, match=error):
             member.services._add_extension_rpcs([Rpc(path, print, access, Audit.ALL)])
+
+
+async def test_memory_budget_follows_a_resized_cgroup(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        budget = member.services.dispatcher.memory
+        before = budget.capacity_bytes
+        for reading in 256 << 20, OSError("too many open files"):
+            with patch("rusd.runtime.memory_plan.memory_limit_bytes", side_effect=[reading]):
+                member.services.follow_memory_limit()
+            assert budget.capacity_bytes == 128 << 20
+            assert member.jobs.space_quota_monitor.max_memory_bytes == 128 << 20
+        member.services.follow_memory_limit()
+        assert budget.capacity_bytes == before

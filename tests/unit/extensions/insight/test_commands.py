@@ -6,6 +6,8 @@ import subprocess
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -18,6 +20,7 @@ from rusd.client.methods import GRANT, PUT, RANGE, REVOKE, TXN
 from rusd.pb import rpc_pb2 as rpc
 from tests.support.cli_runner import invoke_cli
 from tests.support.members import Member, running_member, rusd_command, wait_for
+from tests.support.wall_clock import WallClock
 
 TIMEOUT_S = 30.0
 
@@ -209,3 +212,33 @@ def test_du_and_top_group_by_prefix(member: Member, client: CtlClient) -> None:
         return [prefix["reads"], prefix["writes"]] == pytest.approx([calls, calls], rel=0.3)
 
     wait_for(top_matches_the_load, TIMEOUT_S, "counts that match the load")
+
+
+@pytest.mark.slow
+def test_restore_by_time_fails_with_a_wrong_clock_and_works_after_its_correction(
+    tmp_path: Path,
+) -> None:
+    clock = WallClock(tmp_path / "clock")
+    clock.set_error(4)
+    with running_member(rusd_command(), tmp_path, environment=clock.environment) as member:
+        restore = partial(run_ctl, member, "restore", "/app/", "--yes", "--at")
+        wait_for(lambda: "clocks of the member" in restore("1s").output, TIMEOUT_S, "the skew")
+        for error_s in -3600, 3600:
+            clock.set_error(error_s)
+            run_ctl(member, "put", "/app/old", str(error_s))
+            assert "does not know which revision" in restore("1s").output
+        clock.set_error(0)
+        run_ctl(member, "put", "/app/good", "1")
+        at = ""
+
+        def knows_a_later_time() -> bool:
+            nonlocal at
+            at = (datetime.now(UTC) - timedelta(seconds=2)).isoformat(timespec="seconds")
+            return bool(run_ctl(member, "get", "/app/good", f"--at={at}").stdout)
+
+        wait_for(knows_a_later_time, TIMEOUT_S, "a time at which the key existed")
+        run_ctl(member, "put", "/app/good", "mistake")
+        assert "restored 1 key " in restore(at).output
+        assert (
+            run_ctl(member, "get", "--prefix", "/app/", "--print-value-only").stdout == "1\n3600\n"
+        )

@@ -1,0 +1,88 @@
+"""Observes whether this member serves requests, for the health checks and `rusd doctor`.
+
+It makes a linearizable read once a second. That needs a quorum, and that all committed entries are
+applied, so it fails whatever holds them up. A delay below the request timeout goes unnoticed.
+"""
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Final
+
+from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
+from rusd.node.errors import ReadTimeoutError
+from rusd.node.leadership.links import LinkMonitor
+from rusd.node.linearizable_read import ReadIndexBatcher
+from rusd.node.replica import Replica
+from rusd.runtime.tasks import PeriodicTask
+
+_PROBE_INTERVAL_S: Final = 1.0
+
+
+class ServiceProbe:
+    """Reads periodically, and keeps the outcome of the latest read."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        read_index: ReadIndexBatcher,
+        links: LinkMonitor,
+        now: Callable[[], float],
+        on_current: Callable[[float], None],
+    ) -> None:
+        """`on_current` is called with a time on the monotonic clock `now`, once this member has
+        applied all writes that its cluster acknowledged before that time.
+        """
+        self._replica = replica
+        self._read_index = read_index
+        self._links = links
+        self._now = now
+        self._on_current = on_current
+        self._periodic = PeriodicTask(_PROBE_INTERVAL_S, self._read, run_at_start=True)
+        self.has_timed_out = False
+        """Whether the latest read has timed out."""
+
+    def start(self) -> None:
+        """Starts reading."""
+        self._periodic.start()
+
+    def stop(self) -> None:
+        """Stops reading."""
+        self._periodic.stop()
+
+    @property
+    def is_running(self) -> bool:
+        """Whether `has_timed_out` is being kept up to date."""
+        return self._periodic.is_running
+
+    @property
+    def failure(self) -> str:
+        """Why requests to this member time out although it has a leader, or ""."""
+        replica = self._replica
+        if not (replica.leader and self.has_timed_out):
+            return self._links.write_obstacle
+        if replica.is_write_stalled:
+            return "RocksDB writes are stalled"
+        return self._links.write_obstacle or "it cannot catch up with the cluster's commit index"
+
+    def findings(self) -> Iterator[Finding]:
+        """Reports to `rusd doctor` that this member's requests, or all writes, time out."""
+        if failure := self.failure:
+            remedy = "Check its log, its disks and its connection to the leader"
+            message = f"requests time out: {failure}"
+            yield Finding(DoctorCheck.MEMBERS, Severity.CRITICAL, message, remedy)
+        if self._links.is_commit_stalled:
+            message = "it is the leader, but no quorum stores its entries, so writes fail"
+            remedy = "Check the voters' disks, and the links between them"
+            yield Finding(DoctorCheck.QUORUM, Severity.CRITICAL, message, remedy)
+
+    def _read(self) -> None:
+        replica = self._replica
+        if replica.is_only_voter and replica.applied_index == replica.raw.commit:
+            self._on_read(self._now(), None)
+        elif replica.leader or self.has_timed_out:  # a waiting read ends the failure at once
+            self._read_index.wait(partial(self._on_read, self._now()))
+
+    def _on_read(self, started_at: float, error: Exception | None) -> None:
+        self.has_timed_out = isinstance(error, ReadTimeoutError)
+        if error is None:
+            self._on_current(started_at)
