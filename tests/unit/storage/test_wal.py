@@ -21,7 +21,6 @@ from rusd.storage.wal import SnapshotRecord, Wal
 from tests.support.members import wait_for
 
 SECTOR_BYTES = 512
-"""Whether one system call writes and syncs, as on Linux."""
 
 
 @pytest.fixture(autouse=True)
