@@ -9,6 +9,7 @@ from rusd.runtime.log.logger import MAX_FIELD_BYTES
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.membership import MemberAction, MemberChange
+from rusd.wire.service import AuthIdentity
 
 _USER: Final = {"user_name": "name"}
 _ROLE: Final = {"role_name": "name"}
@@ -55,9 +56,8 @@ _ALARM_NAMES: Final = {number: name for name, number in AlarmType.items()}
 def log_administrative_changes(applier: Applier, log: Logger) -> None:
     """Writes a line to `log` for each administrative change that `applier` applies from now on."""
 
-    def on_change(kind: int, request: Any) -> None:
+    def on_change(kind: int, request: Any, identity: AuthIdentity | None) -> None:
         message, fields = _describe(kind, request)
-        identity = applier.current_identity
         if identity is not None and identity.user:
             fields["changed_by"] = identity.user
         for name, value in fields.items():

@@ -9,7 +9,7 @@ without it, and the caller gets an error. An error that may be local to this mem
 a failing disk, a corrupt backend) does stop it. It applies the entry again after a restart.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -266,16 +266,16 @@ class Applier:
         """Seconds taken to write each entry's changes to the backend."""
         self.current_identity: AuthIdentity | None = None
         """The authenticated user on whose behalf requests are being applied, as recorded in the log
-        entry. None for an anonymous client.
+        entry. None for an anonymous client. `apply` derives it, and it is valid only in there.
         """
         self._summaries: list[StateSummary | None] = [None] * _RETAINED_SUMMARIES
         self.internal_error_count = 0
         """The number of requests that failed with an InternalError."""
         self.on_compact: list[Callable[[], None]] = []
         """Called after each compaction request, to start the physical compaction."""
-        self.on_administrative_change: list[Callable[[int, Any], None]] = []
-        """Called with the kind and the parsed request after a change to alarms or one of
-        `REPORTED_KINDS`, and with MEMBER and the `MemberChange` after a membership change.
+        self.on_administrative_change: list[Callable[[int, Any, AuthIdentity | None], None]] = []
+        """Called with the kind, the parsed request and its user after a change to alarms or one of
+        `REPORTED_KINDS`, and with MEMBER, the `MemberChange` and None after a membership change.
         """
         self.on_lease_deletion: list[Callable[[LeaseDeletion], None]] = []
         """Called for the keys of a lease that ends. None may raise: only this member would undo
@@ -323,7 +323,6 @@ class Applier:
         """
         self.keyspace.swap_state(keyspace)
         self.lessor.replace_with(lessor)
-        self.current_identity = None  # the snapshot may have interrupted an entry
         self.auth_applier.tokens.clear()
         self.revision_authors.reload()
         self._reload()
@@ -334,7 +333,6 @@ class Applier:
         state = self.keyspace.backend.state
         self.membership.reload(state)
         self.auth_applier.store.reload(state)
-        self.authorizer.clear_cache()
         self.alarms.reload(get(state, AlarmStore.ROW))
         self.reserve.reload()
         self.feature_level.reload(get(state, FeatureLevel.ROW))
@@ -379,8 +377,7 @@ class Applier:
                     self._write_partial_entry(context.log_index, context.applied_count)
                 yield wait
         responses.begin_entry(is_awaited=context.is_awaited)
-        if context.applied_count:
-            self._restore_identity(requests[: context.applied_count])
+        self.current_identity = _identity_after(requests, context.applied_count)
         while (large_request := self._apply_requests(context)) is not None:
             number = context.applied_count
             # Write the earlier requests first, so that the large one can read the backend and can
@@ -484,13 +481,13 @@ class Applier:
             request.kind for request in requests[done : request_index + 1]
         ):
             self._reload()
-        self._restore_identity(requests[:done])
+        self.current_identity = _identity_after(requests, done)
         for request in requests[done:request_index]:
             with suppress(*REQUEST_ERRORS):
                 outcome = self.handlers[request.kind](_parsed(request))
                 assert isinstance(outcome, tuple), "it was applied at once to the same state"
         # The requests after a failed IDENTITY still belong to its user, not to the previous one.
-        self._restore_identity(requests[request_index : request_index + 1])
+        self.current_identity = _identity_after(requests, request_index + 1)
         # Write now, so that another failure in this entry does not apply these requests again.
         self._write_partial_entry(context.log_index, request_index + 1)
         self._report_internal_error(
@@ -501,16 +498,6 @@ class Applier:
     def _report_internal_error(self, error: Exception, kind: int, message: bytes) -> None:
         self.internal_error_count += 1
         self.on_internal_error(error, kind, message)
-
-    def _restore_identity(self, requests: Iterable[EntryRequest]) -> None:
-        """Sets `current_identity` to the user named by the last IDENTITY record in `requests`,
-        without applying them.
-
-        The requests that follow are then authorized as the right user.
-        """
-        for request in requests:
-            if request.kind == RequestKind.IDENTITY:
-                self.current_identity = request.parsed
 
     def _write_partial_entry(self, log_index: int, applied_count: int) -> None:
         self.set_partial_progress(log_index, applied_count)
@@ -530,7 +517,6 @@ class Applier:
         started_at = monotonic()
         self.keyspace.write()
         self.commit_durations.observe(monotonic() - started_at)
-        self.current_identity = None
         self._summaries[log_index % _RETAINED_SUMMARIES] = self.summary()
         if self.authorizer.store.has_unnotified_changes or self.role.has_unnotified_changes:
             self._notify_listeners()
@@ -560,13 +546,13 @@ class Applier:
 
     def _apply_and_report(self, kind: int, handle: RequestHandler, request: Any) -> WriteOutcome:
         result = handle(request)
-        self._report_change(kind, request)
+        self._report_change(kind, request, self.current_identity)
         return result
 
-    def _report_change(self, kind: int, request: Any) -> None:
+    def _report_change(self, kind: int, request: Any, user: AuthIdentity | None) -> None:
         for callback in self.on_administrative_change:
             try:
-                callback(kind, request)
+                callback(kind, request, user)
             except Exception as error:  # it must not undo the request on this member alone
                 self.on_internal_error(error, RequestKind.BATCH, b"")
 
@@ -631,17 +617,11 @@ class Applier:
     def _delete_small_lease(self, lease: Lease, *, is_expiry: bool) -> WriteResult:
         keys = sorted(lease.keys)
         self._report_lease_deletion(lease, keys, is_expiry=is_expiry)
-        self._revoke(lease)
+        self.lessor.revoke(lease.id)
         for key in keys:
             self.keyspace.delete(key)
         self._store_lease(lease.id)
         return self.keyspace.end_txn(), b""
-
-    def _revoke(self, lease: Lease) -> None:
-        self.lessor.revoke(lease.id)
-        if lease.grant_index > self.keyspace.consistent_index.log_index:
-            # If this entry grants the ID again, cached checks cannot tell the two leases apart.
-            self.authorizer.clear_cache()
 
     def _report_lease_deletion(self, lease: Lease, keys: list[bytes], *, is_expiry: bool) -> None:
         for observe in self.on_lease_deletion:
@@ -655,7 +635,7 @@ class Applier:
                 self._report_lease_deletion(lease, keys, is_expiry=is_expiry)
                 yield None
         deletion = yield from self.keyspace.stage_delete(lease.keys)
-        self._revoke(lease)
+        self.lessor.revoke(lease.id)
         self.keyspace.bulk_delete(deletion)
         self._store_lease(lease.id)
         return self.keyspace.end_txn(), b""
@@ -680,7 +660,7 @@ class Applier:
         before = self.alarms.active()
         response = self.alarms.apply(request)
         if self.alarms.active() != before:
-            self._report_change(RequestKind.ALARM, request)
+            self._report_change(RequestKind.ALARM, request, self.current_identity)
         self.keyspace.set_state_row(AlarmStore.ROW, self.alarms.row())
         if rpc_pb2.NOSPACE not in self.alarms:
             self.reserve.release_all()
@@ -813,7 +793,7 @@ class Applier:
                 error, RequestKind.MEMBER, change.member.SerializeToString()
             )
             return InternalError()
-        self._report_change(RequestKind.MEMBER, change)
+        self._report_change(RequestKind.MEMBER, change, None)
         return None
 
     def set_conf_state(self, conf_state: ConfState) -> None:
@@ -831,6 +811,15 @@ class Applier:
     def _publish_member(self, request: Member) -> WriteResult:
         self._store_rows(self.membership.publish(request))
         return self.keyspace.revision, b""
+
+
+def _identity_after(requests: list[EntryRequest], count: int) -> AuthIdentity | None:
+    """Returns the user of the request that follows the first `count` of an entry."""
+    for number in range(count - 1, -1, -1):
+        if requests[number].kind == RequestKind.IDENTITY:
+            identity: AuthIdentity | None = requests[number].parsed
+            return identity
+    return None
 
 
 def _parsed(request: EntryRequest) -> Any:

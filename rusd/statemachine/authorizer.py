@@ -17,15 +17,12 @@ from rusd.mvcc.execution.txn import (
 )
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
 from rusd.runtime.steps import Steps
-from rusd.statemachine.lessor import Lease, Lessor
+from rusd.statemachine.lessor import Lease, LeaseWriteCheck, Lessor
 
 _KEYS_PER_STEP: Final = 2000
 """How many keys have their permissions checked before yielding to the event loop: about 2 ms of
 work.
 """
-
-_MAX_CACHED_LEASE_CHECKS: Final = 10_000
-"""The maximum number of (lease, user) pairs whose successful write check is cached."""
 
 READ = AccessType.READ
 WRITE = AccessType.WRITE
@@ -51,10 +48,6 @@ class Authorizer:
     def __init__(self, store: AuthStore, lessor: Lessor) -> None:
         self.store = store
         self._lessor = lessor
-        self._lease_checks: dict[tuple[int, int, str], _LeaseWriteCheck] = {}
-        """Cached results that a user may write all keys of a lease, keyed by (lease ID, log index
-        of the grant, user name).
-        """
 
     def check_user(self, identity: AuthIdentity | None) -> None:
         """Requires an authenticated user.
@@ -114,12 +107,6 @@ class Authorizer:
             if lease:
                 self._check_attach(identity, lease, key)
 
-    def clear_cache(self) -> None:
-        """Drops all cached checks, because the leases may have been replaced, for example by a
-        snapshot.
-        """
-        self._lease_checks.clear()
-
     # Leases.
 
     def check_lease_write(self, identity: AuthIdentity | None, lease: int) -> None:
@@ -163,62 +150,30 @@ class Authorizer:
         if lease in self._lessor:
             live_lease = self._lessor.get(lease)
             cached = self._check_lease_keys(identity, live_lease)
-            if key not in live_lease.keys:
+            if cached is not None and key not in live_lease.keys:
                 cached.pending_keys.add(key)
 
-    def _check_lease_keys(self, identity: AuthIdentity | None, lease: Lease) -> "_LeaseWriteCheck":
-        """Requires write permission on all of a lease's keys, and caches a success.
+    def _check_lease_keys(
+        self, identity: AuthIdentity | None, lease: Lease
+    ) -> LeaseWriteCheck | None:
+        """Requires write permission on all of a lease's keys, and returns the cached success.
 
         Without the cache, every key added to a large lease would cost a check of all its keys.
         """
-        cache_key = (lease.id, lease.grant_index, identity.user if identity is not None else "")
-        cached = self._lease_checks.get(cache_key)
+        checks = lease.write_checks
         revision = self.store.revision
         # The cached check is valid for the current auth revision only, not for older tokens.
-        is_stale_token = identity is None or identity.revision < revision
-        if cached is None or is_stale_token or not cached.is_valid(lease, revision):
-            check = self.store.check
-            for key in lease.keys:
-                check(identity, WRITE, key, b"")
-            if len(self._lease_checks) >= _MAX_CACHED_LEASE_CHECKS:
-                self._lease_checks.clear()
-            cached = _LeaseWriteCheck(revision, lease.attach_count)
-            # Without auth nothing was checked, and enabling it keeps the auth revision.
-            if self.store.enabled:
-                self._lease_checks[cache_key] = cached
-        return cached
-
-
-class _LeaseWriteCheck:
-    """A cached result: one user may write all keys of one lease."""
-
-    __slots__ = ("attach_count", "auth_revision", "pending_keys")
-
-    def __init__(self, revision: int, attached: int) -> None:
-        self.auth_revision = revision
-        self.attach_count = attached
-        self.pending_keys: set[bytes] = set()
-        """Keys that the user has asked to attach to the lease since this result was cached, and is
-        known to have write permission on.
-
-        Some of those requests may have failed, and other users may have attached other keys in the
-        meantime.
-        """
-
-    def is_valid(self, lease: Lease, revision: int) -> bool:
-        """Returns whether the cached result, that the user may write all keys of `lease`, still
-        holds.
-
-        It does if the auth `revision` is unchanged, and the keys attached since are none or exactly
-        `pending_keys`.
-        """
-        if self.auth_revision != revision:
-            return False
-        if (
-            self.attach_count + len(self.pending_keys) != lease.attach_count
-            or not self.pending_keys <= lease.keys
-        ):
-            return self.attach_count == lease.attach_count
-        self.attach_count = lease.attach_count
-        self.pending_keys.clear()
-        return True
+        if checks is not None and identity is not None and identity.revision >= revision:
+            cached = checks.get(identity.user)
+            if cached is not None and cached.is_valid(lease, revision):
+                return cached
+        check = self.store.check
+        for key in lease.keys:
+            check(identity, WRITE, key, b"")
+        # Without auth nothing was checked, and enabling it keeps the auth revision.
+        if identity is None or not self.store.enabled or len(lease.keys) <= 1:
+            return None
+        if checks is None or len(checks) >= len(lease.keys):
+            checks = lease.write_checks = {}
+        checks[identity.user] = LeaseWriteCheck(revision, lease.attach_count)
+        return checks[identity.user]

@@ -64,6 +64,41 @@ class LeaseExpireRequest(NamedTuple):
         return cls._make(_EXPIRY_STRUCT.unpack(message))
 
 
+class LeaseWriteCheck:
+    """A cached result: one user may write all keys of one lease."""
+
+    __slots__ = ("attach_count", "auth_revision", "pending_keys")
+
+    def __init__(self, revision: int, attached: int) -> None:
+        self.auth_revision = revision
+        self.attach_count = attached
+        self.pending_keys: set[bytes] = set()
+        """Keys that the user has asked to attach to the lease since this result was cached, and is
+        known to have write permission on.
+
+        Some of those requests may have failed, and other users may have attached other keys in the
+        meantime.
+        """
+
+    def is_valid(self, lease: "Lease", revision: int) -> bool:
+        """Returns whether the cached result, that the user may write all keys of `lease`, still
+        holds.
+
+        It does if the auth `revision` is unchanged, and the keys attached since are none or exactly
+        `pending_keys`.
+        """
+        if self.auth_revision != revision:
+            return False
+        if (
+            self.attach_count + len(self.pending_keys) != lease.attach_count
+            or not self.pending_keys <= lease.keys
+        ):
+            return self.attach_count == lease.attach_count
+        self.attach_count = lease.attach_count
+        self.pending_keys.clear()
+        return True
+
+
 @dataclass(slots=True)
 class Lease:
     """One lease: its replicated state, and this member's expiry time for it."""
@@ -94,6 +129,8 @@ class Lease:
     """How many times a key has been attached to the lease. Cached permission checks use it to
     detect new keys.
     """
+    write_checks: dict[str, LeaseWriteCheck] | None = None
+    """`Authorizer`'s cache, by user name. It takes at most as many users as the lease has keys."""
     inherited_ttl: int = 0
     """The lease's checkpointed remaining TTL, in seconds, at the time this member became the
     leader.
@@ -255,6 +292,8 @@ class Lessor:
         self._undo_log = []
         for function, arguments in steps:
             function(*arguments)
+        for lease in self._leases.values():
+            lease.write_checks = None  # they may be about keys or permissions that were undone
 
     def _undo_revoke(self, lease: Lease) -> None:
         self._leases[lease.id] = lease

@@ -298,7 +298,7 @@ STEPS = st.lists(
 
 def new_authorizer(**ends: bytes) -> tuple[AuthStore, Lessor, Authorizer]:
     """Returns a store with users who may write from key `a` to their given end, and a lessor with
-    lease 7.
+    lease 7. It has two keys that all may write, because checks of fewer are not cached.
     """
     store = AuthStore()
     lessor = Lessor(lambda: 0.0)
@@ -307,8 +307,13 @@ def new_authorizer(**ends: bytes) -> tuple[AuthStore, Lessor, Authorizer]:
         store.add_role(user)
         store.grant_role(user, user)
         store.grant_permission(user, Permission(permType=Permission.WRITE, key=b"a", range_end=end))
+        store.grant_permission(
+            user, Permission(permType=Permission.WRITE, key=b"0", range_end=b"2")
+        )
     store.enabled = True
     lessor.grant(7, 60, 1)
+    for key in b"0", b"1":
+        lessor.attach(7, key)
     return store, lessor, Authorizer(store, lessor)
 
 
@@ -327,7 +332,7 @@ def test_cached_lease_check_agrees_with_full_check(
             lessor.attach(7, key)
             continue
         allowed = {b"a", b"b"} if user == "one" else set(KEYS)
-        permitted = key in allowed and lessor.get(7).keys <= allowed
+        permitted = key in allowed and lessor.get(7).keys <= {*allowed, b"0", b"1"}
         if permitted:
             authorizer.check_put(store.identity(user), PutRequest(key=key, lease=7))
             if action == "put":
@@ -354,10 +359,10 @@ def test_attaching_key_does_not_recheck_all_lease_keys(
         key = b"a%d" % number
         authorizer.check_put(store.identity("one"), PutRequest(key=key, lease=7))
         lessor.attach(7, key)
-    assert check_count == 1000
+    assert check_count == 1002
     store.grant_permission("one", Permission(permType=Permission.READ, key=b"x"))
     authorizer.check_lease_write(store.identity("one"), 7)
-    assert check_count == 2000, "an auth change invalidates the cache"
+    assert check_count == 2004, "an auth change invalidates the cache"
 
 
 def test_stale_token_is_rejected_despite_cached_lease_check() -> None:
@@ -379,7 +384,6 @@ def test_snapshot_invalidates_cached_lease_checks() -> None:
     other.attach(7, b"b")
     authorizer.check_lease_write(store.identity("one"), 7)
     lessor.replace_with(other)
-    authorizer.clear_cache()
     with pytest.raises(PermissionDeniedError):
         authorizer.check_lease_write(store.identity("one"), 7)
 
@@ -452,5 +456,16 @@ def test_lease_check_without_auth_permits_nothing_once_auth_is_on() -> None:
     store.enabled = False
     authorizer.check_lease_write(store.identity("one"), 7)
     store.enabled = True
+    with pytest.raises(PermissionDeniedError):
+        authorizer.check_lease_write(store.identity("one"), 7)
+
+
+def test_rollback_invalidates_cached_lease_checks() -> None:
+    store, lessor, authorizer = new_authorizer(one=b"")
+    lessor.attach(7, b"secret")
+    lessor.commit()
+    lessor.detach(7, b"secret")
+    authorizer.check_lease_write(store.identity("one"), 7)
+    lessor.rollback()
     with pytest.raises(PermissionDeniedError):
         authorizer.check_lease_write(store.identity("one"), 7)
