@@ -218,3 +218,8 @@ def test_reload_from_snapshot_drops_cached_permissions() -> None:
         vars(engine).clear()
     with pytest.raises(errors.PermissionDeniedError):
         lagging.check(lagging.identity("alice"), READ, b"b", b"")
+
+
+def test_role_needs_a_name() -> None:
+    with pytest.raises(errors.RoleEmptyError):
+        AuthStore().add_role("")

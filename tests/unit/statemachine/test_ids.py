@@ -2,7 +2,7 @@
 
 import pytest
 
-from rusd.statemachine.ids import cluster_id, member_id
+from rusd.statemachine.ids import LearnerOrigin, cluster_id, generate_learner_id, member_id
 
 MEMBER_IDS = (0xEDB0277624D6BA4F, 0xD6EC61671709C39B, 0x8A51962776471D9A)
 """The member IDs of a cluster with the token `my-token`."""
@@ -39,3 +39,7 @@ def test_cluster_id_matches_etcd(members: list[int], expected: int) -> None:
 def test_member_id_depends_on_time_of_addition() -> None:
     urls = ["http://localhost:2380"]
     assert len({member_id(urls, "t", at) for at in (None, 1, 2)}) == 3
+
+
+def test_learner_id_is_the_same_in_every_release() -> None:
+    assert generate_learner_id(["http://a:1"], LearnerOrigin.JOINS, 7) == 0x73EFE2155

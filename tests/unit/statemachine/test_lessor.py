@@ -342,3 +342,15 @@ def test_revoked_leases_do_not_accumulate_in_expiry_queue() -> None:
         lessor.grant(7, 1_000_000, position)
         lessor.revoke(7)
     assert len(lessor._expiry_heap) < 200
+
+
+def test_lease_expires_after_its_revocation_is_undone() -> None:
+    clock = ManualClock()
+    lessor = Lessor(clock)
+    lessor.grant(7, 10, 1)
+    lessor.commit()
+    lessor.revoke(7)
+    clock.now += 10
+    assert not lessor.collect_expired(10)
+    lessor.rollback()
+    assert lessor.collect_expired(10) == [LeaseExpireRequest(7, 1)]

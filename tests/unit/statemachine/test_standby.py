@@ -336,3 +336,9 @@ async def test_password_that_may_have_changed_gains_no_permission(
             await standby.update(standby.state(), auth=auth)
         (stored,), _ = standby.applied.auth_store.contents()
         assert bool(stored.password) is is_kept
+
+
+async def test_copied_lease_is_granted_at_the_index_of_its_entry(tmp_path: Path) -> None:
+    async with primary(tmp_path) as member:
+        await apply_events(await seed(member), put(2, lease=7))
+        assert member.lessor.get(7).grant_index == member.keyspace.consistent_index.log_index

@@ -19,6 +19,7 @@ from rusd.storage import wal as wal_module
 from rusd.storage.errors import CorruptWalError, WalDiskFullError
 from rusd.storage.wal import SnapshotRecord, Wal
 from tests.support.members import wait_for
+from tests.support.storage.corruption import flip_bit
 
 SECTOR_BYTES = 512
 
@@ -511,3 +512,23 @@ def test_entries_end_at_the_last_index_after_a_crash_in_a_truncation(tmp_path: P
     with closing(Wal(tmp_path)) as log:
         assert log.last_index == 1
         assert read_entries(log) == entries[:1]
+
+
+@pytest.mark.parametrize("corrupt_byte", [0, 8, 12, 50])
+def test_salvage_finds_the_frame_after_a_corrupt_one(tmp_path: Path, corrupt_byte: int) -> None:
+    appends = [[Entry(1, index, nonzero_bytes(600))] for index in (1, 2, 3)]
+    ends = write_wal(*appends, directory=tmp_path)
+    flip_bit(segment_files(tmp_path)[0], ends[1] + corrupt_byte)
+    found = wal_module.read_past_corruption(tmp_path, 1)
+    assert (list(found.entries), len(found.errors)) == ([1, 3], 1)
+
+
+def test_wal_buffers_again_after_an_automatic_sync(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(wal_module, "_AUTO_SYNC_BYTES", 1000)
+    log = Wal(tmp_path)
+    log.write([Entry(1, 1, bytes(1500))])
+    log.write([Entry(1, 2, b"small")])
+    assert log.last_index == 1
+    log.close()

@@ -17,6 +17,8 @@ from rusd.mvcc.store.backend import scan_values
 from rusd.mvcc.store.bulk_delete import stage_tombstones
 from rusd.mvcc.store.compaction import compact_physically
 from rusd.mvcc.store.errors import CorruptBackendError, KeyspaceError
+from rusd.mvcc.store.keyspace import Keyspace
+from rusd.mvcc.store.metadata import DurableLogPosition
 from rusd.mvcc.store.rows import KEY_META_BYTES
 from rusd.pb.rpc_pb2 import (
     Compare,
@@ -582,3 +584,13 @@ def test_long_keys_are_charged_for_their_copies_in_rocksdb(tmp_path: Path) -> No
             assert reopened.keyspace.index_bytes == harness.keyspace.index_bytes
         harness.execute(DeleteRangeRequest(key=b"b" * 100_000))
         assert harness.keyspace.index_bytes == short_bytes
+
+
+def test_cleared_durable_log_position_stays_cleared_after_a_restart(tmp_path: Path) -> None:
+    """Otherwise recovery would excuse a WAL that has lost entries."""
+    with closing(KeyspaceHarness(tmp_path)) as harness:
+        keyspace = harness.keyspace
+        for position in DurableLogPosition(3, 1), None:
+            keyspace.set_durable_log_position(position)
+            keyspace.write()
+            assert Keyspace(keyspace.backend, keyspace.leases).durable_log_position == position

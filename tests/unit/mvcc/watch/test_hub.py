@@ -660,12 +660,16 @@ async def test_snapshot_in_the_middle_of_an_entry_skips_no_event(tmp_path: Path)
 
 @pytest.mark.parametrize("skipped", [0, 2])
 async def test_watcher_starts_at_its_revision_after_the_last_one_left_during_a_bulk_delete(
-    tmp_path: Path, skipped: int
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, skipped: int
 ) -> None:
+    monkeypatch.setattr(watch_events, "_MAX_RECENT_EVENTS_BYTES", 1 << 20)
     with closing(KeyspaceHarness(tmp_path)) as harness:
         sink = RecordingSink()
         site = CompactingHub(harness, sink)
-        harness.execute(DeleteRangeRequest(key=b"a2", range_end=b"a5"))
+        for number in range(1000):  # their deletion is loaded in several steps
+            harness.keyspace.put(b"0/%d" % number, b"", 0)
+        harness.keyspace.end_txn()
+        harness.execute(DeleteRangeRequest(key=b"0", range_end=b"1"))
         harness.keyspace.write()
         site.hub.notify()
         assert site.hub.is_broadcasting
@@ -680,3 +684,16 @@ async def test_watcher_starts_at_its_revision_after_the_last_one_left_during_a_b
         await until(lambda: watcher.synced, "the watcher catches up")
         revisions = [revision for revision, _ in sink.received[watcher]]
         assert revisions == list(range(first, harness.keyspace.revision + 1))
+
+
+async def test_prev_kv_of_a_key_that_changes_twice_is_from_before_the_txn(tmp_path: Path) -> None:
+    with closing(KeyspaceHarness(tmp_path)) as harness:
+        sink = RecordingSink()
+        site = CompactingHub(harness, sink)
+        harness.keyspace.put(b"a1", b"temporary", 0)
+        harness.keyspace.delete(b"a1")
+        harness.keyspace.end_txn()
+        harness.keyspace.write()
+        site.hub.notify()
+        await until(lambda: sink.received, "the events")
+        assert [event.prev_kv.value for _, event in sink.received[site.watcher]] == [b"v", b"v"]
