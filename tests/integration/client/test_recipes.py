@@ -104,10 +104,12 @@ def test_late_renewal_does_not_revive_a_lost_session(
     core = held._core
     # The response arrives before the background task records the loss.
     with patch.object(core, "_mark_lost"), patch.object(core, "_lock") as renewal_lock:
+        # A mock creates this on first use, and two threads could each create their own.
+        has_responded = renewal_lock.__exit__
         clock.now = LONG_TTL * 0.95
         assert not held.is_valid
         proxy.restore()
-        wait_for(lambda: renewal_lock.__exit__.called, WAIT_S, "the response")
+        wait_for(lambda: has_responded.called, WAIT_S, "the response")
         assert not held.is_valid
 
 

@@ -89,13 +89,18 @@ async def test_insight_enforces_read_permissions(tmp_path: Path) -> None:
         dispatcher = sampled_dispatcher(member)
         top = pb.TopRequest(grouping=pb.Grouping(prefix=b"p"), milliseconds=500)
         callers = [IdentifiedClient(users.identity(user)) for user in ("reader", "root")]
-        for caller in callers:
-            insight["Top"]([unary_call(caller, 1, top)])
+        with patch("rusd.extensions.insight.insight_service.asyncio") as manual:
+            timers = manual.get_running_loop().call_later.call_args_list
+            for caller in callers:
+                insight["Top"]([unary_call(caller, 1, top)])
+            await until(lambda: len(timers) == len(callers), "both calls sample")
         client = ResponseRecorder()
         client.common_name = "root"
         await dispatch_batch(
             dispatcher, client, RANGE, [RangeRequest(key=b"pq"), RangeRequest(key=b"z")]
         )
+        for (_, end_interval), _ in timers:
+            end_interval()
         for caller in callers:
             payload = await caller.wait_response()
             assert isinstance(payload, bytes)
