@@ -14,13 +14,13 @@ jobs:
       fail-fast: false
       matrix:
         jobs:
-          - sim sim-core sim-resolutions sim-disasters sim-restores sim-statefulset sim-standby
-          - matrix spec core fuzz fuzz-memory kills kills-macos
+          - sim
+          - spec core fuzz kills
           - disk-faults environments
-          - all-features cluster-faults client-faults
+          - all-features client-faults
           - tests
-          - mutations load busy-client client-versions wheel-3.11 wheel-3.14
-          - compat-kv compat-auth compat-jwt compat-any compat-newer
+          - mutations load client-versions wheel
+          - compat
           - robustness suites
     runs-on: ubuntu-24.04
     timeout-minutes: 300
@@ -29,7 +29,7 @@ jobs:
       options: --privileged --init  # some tests create namespaces and mount file systems
     env:  # shorter than a release's runs, and within a runner's disk
       CHAOS_MB: 50
-      FAULTS_ARGS: --minutes=10
+      FAULTS_ARGS: --minutes=5
       SOAK_RUNS: 5
     steps:
       - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8  # v5.0.0

@@ -30,7 +30,7 @@ def main(python: str) -> None:
             extract_commands((clone / "docs/getting-started/tutorial.md").read_text()),
             "rusd ctl get shop/apple | grep -x 4",
             f"rusd --version | grep '^Compiled: {compiled}'",
-            "python -c 'import rusd; print(rusd.__file__)' | grep /site-packages/",
+            f"python -I {clone}/tests/e2e/installed_cluster.py",
         )
         directory.mkdir()
         run_isolated("\n".join(script), directory, venv)

@@ -3,31 +3,57 @@
 Jobs run one after the other, from the repository root. The output ends with one line for each job:
 passed, failed, or not run and why. The Makefile sets VENV and SEED for the commands.
 
-Each job of `make soak` also records its result in docs/testing.md. After changing the list of
-jobs, update the markers in that page and run `python -m tests.support.jobs page`.
+Each job of `make soak` also records its result in docs/testing.md. A job may have parts, such as
+`sim/core`, which can be run on their own and together count as the whole. After changing the list
+of jobs, update the markers in that page and run `python -m tests.support.jobs page`.
 """
 
 import os
 import platform
 import re
+import shlex
 import shutil
 import subprocess
 import sys
+import tempfile
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from enum import Enum, auto
 from pathlib import Path
 from typing import Final
 
 import click
 
-from tests.support.long_checks import FILTERS, WHOLE_RUN_SIZES, JobResult, ResultsPage
+from tests.faults.scenarios import SCENARIOS
+from tests.support.long_checks import FILTERS, WHOLE_RUN_SIZES, JobResult, ResultsPage, job_of
+from tests.support.requirements import COMPILED_RUN_VARIABLE
 
 _IMPLICIT_PARAMETERS: Final = {"CI", "MYPYC_OPT_LEVEL", "TLA2TOOLS", *FILTERS} - {
     "FAULTS_ARGS",
     "MUTATIONS",
 }
 """The variables that change what a job checks, although its command does not name them."""
+
+
+class Build(Enum):
+    """The build of rusd that a job tests."""
+
+    COMPILED = auto()
+    """The job finds the mypyc build on PYTHONPATH, and so do the processes that it starts. A test
+    driver that runs with `python -m` imports the checkout instead, unless it also has `-P`.
+    """
+    OWN = auto()
+    """The job compiles rusd itself."""
+    INTERPRETED = auto()
+    NONE = auto()
+
+    @property
+    def label(self) -> str:
+        """The build's name in a result."""
+        if self is Build.OWN:
+            return "interpreted" if os.environ.get("RUSD_COMPILE") == "0" else "compiled"
+        return self.name.lower()
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,18 +66,20 @@ class Job:
     needs_root: bool = False
     checks: str = ""
     """The job's description in docs/testing.md."""
+    build: Build = Build.COMPILED
 
     def parameters(self) -> list[str]:
         """Returns the environment variables that determine what the job checks, as NAME=value."""
-        named = set(re.findall(r"\$\{?(\w+)", self.command)) - {"PATH", "VENV"}
+        named = set(re.findall(r"\$\{?(\w+)", self.command)) - {"PATH", "PYTHONPATH", "VENV"}
         names = sorted(named | _IMPLICIT_PARAMETERS)
         return [f"{name}={value}" for name in names if (value := os.environ.get(name))]
 
     def missing_requirements(self) -> list[str]:
         """Returns what this machine lacks to run the job."""
+        compiler = ("cc",) if self.build is Build.COMPILED else ()
         missing = [
             name
-            for name in self.programs
+            for name in dict.fromkeys((*self.programs, *compiler))
             if not (os.path.exists(name) if os.path.isabs(name) else shutil.which(name))
         ]
         return [*missing, "root"] if self.needs_root and os.getuid() != 0 else missing
@@ -64,7 +92,7 @@ def _find_python(version: str) -> str:
     return str(installed) if installed.exists() else f"python{version}"
 
 
-_MACOS: Final = "PYTHONPATH=tests/support/macos"
+_MACOS: Final = "PYTHONPATH=tests/support/macos${PYTHONPATH:+:$PYTHONPATH}"
 _WITH_ETCD: Final = 'PATH="$(tests/fetch-etcd):$PATH"'
 _CHAOS: Final = "GRPC_VERBOSITY=ERROR python -m tests.support.cluster.chaos"
 """Without the variable, grpcio logs each rejected certificate."""
@@ -75,82 +103,102 @@ _KUBERNETES_NODE: Final = (
 )  # fmt: skip
 
 SLOW: Final = {
-    "lint": Job("make lint"),
-    "tests": Job("pytest -m 'slow and not soak'"),
-    "compiled": Job("tests/support/test-compiled $VENV/tested", ("cc",)),
-    "macos": Job(f"{_MACOS} pytest tests/unit"),
+    "lint": Job("make lint", build=Build.NONE),
+    "tests": Job("python -m pytest -m 'slow and not soak'"),
+    "compiled": Job("tests/support/test-compiled $VENV/tested", ("cc",), build=Build.OWN),
+    "macos": Job(f"{_MACOS} pytest tests/unit", build=Build.INTERPRETED),
 }
 
 SOAK: Final = {
-    "sim": Job(
+    "sim/members": Job(
         "python -m tests.sim --compiled --minutes $MINUTES",
         ("cc",),
+        build=Build.OWN,
         checks="simulated clusters of whole members under faults",
     ),
-    "sim-core": Job(
+    "sim/core": Job(
         "python -m tests.sim.core --compiled --minutes $MINUTES",
         ("cc",),
+        build=Build.OWN,
         checks="simulated Raft cores under faults",
     ),
-    "sim-resolutions": Job(
+    "sim/resolutions": Job(
         "python -m tests.sim.resolutions --compiled --minutes $MINUTES",
         ("cc",),
+        build=Build.OWN,
         checks="`rusd conflict resolve` under crashes and partitions",
     ),
-    "sim-disasters": Job(
+    "sim/disasters": Job(
         "python -m tests.sim.disasters --compiled --minutes $MINUTES",
         ("cc",),
+        build=Build.OWN,
         checks="the safety invariants, with faults beyond Raft's model",
     ),
-    "sim-restores": Job(
-        "python -m tests.sim.restores --minutes $MINUTES", checks="simulated point-in-time restores"
+    "sim/restores": Job(
+        "python -m tests.sim.restores --compiled --minutes $MINUTES",
+        ("cc",),
+        build=Build.OWN,
+        checks="simulated point-in-time restores",
     ),
-    "sim-statefulset": Job(
-        "python -m tests.sim.statefulset --minutes $MINUTES",
+    "sim/statefulset": Job(
+        "python -m tests.sim.statefulset --compiled --minutes $MINUTES",
+        ("cc",),
+        build=Build.OWN,
         checks="a simulated StatefulSet under faults",
     ),
-    "sim-standby": Job(
-        "python -m tests.sim.standby --minutes $MINUTES",
+    "sim/standby": Job(
+        "python -m tests.sim.standby --compiled --minutes $MINUTES",
+        ("cc",),
+        build=Build.OWN,
         checks="simulated standbys, with faults during promotion",
     ),
-    "core": Job("tests/support/test-core", checks="the quick tests, with all extensions deleted"),
-    "matrix": Job(
+    "core": Job(
+        "tests/support/test-core",
+        build=Build.INTERPRETED,
+        checks="the quick tests, with all extensions deleted",
+    ),
+    "sim/matrix": Job(
         "make matrix",
+        build=Build.INTERPRETED,
         checks="the safety invariants, for each combination of disk states and start order",
     ),
     "spec": Job(
         "python -m tests.spec",
         ("java",),
+        build=Build.NONE,
         checks="the TLA+ specification of Raft, and a counterexample for each removed guard",
     ),
-    "fuzz": Job(
-        "python -m tests.fuzz --calls $CALLS --seed $SEED",
+    "fuzz/api": Job(
+        "python -P -m tests.fuzz --calls $CALLS --seed $SEED",
         checks="the whole API with arbitrary input",
     ),
-    "fuzz-memory": Job(
-        "pytest -n0 tests/fuzz/test_memory_bound.py --seed $SEED",
+    "fuzz/memory": Job(
+        "python -m pytest -n0 tests/fuzz/test_memory_bound.py --seed $SEED",
         checks="a member's memory limit, under random floods of requests",
     ),
-    "disk-faults": Job(
-        "python -m tests.faults --seed $SEED $FAULTS_ARGS",
-        ("cc",),
-        checks="a failure of each file system call, and a crash after it",
-    ),
+    **{
+        f"disk-faults/{scenario}": Job(
+            f"python -m tests.faults {scenario} --seed $SEED $FAULTS_ARGS",
+            checks="a failure of each file system call, and a crash after it",
+        )
+        for scenario in SCENARIOS
+    },
     "environments": Job(
         "python -m tests.environments",
         ("ip",),
         checks="DNS faults, address families and certificates, against etcd",
     ),
-    "cluster-faults": Job(
+    "all-features/plain": Job(
         f"{_CHAOS} --minutes $MINUTES --seed $SEED",
         ("ip",),
         needs_root=True,
         checks="the unattended fault test, on real processes",
     ),
-    "all-features": Job(
+    "all-features/all": Job(
         f"{_CHAOS} --all-features --minutes $CHAOS_MINUTES --data-mb $CHAOS_MB --seed $SEED",
         ("ip", "cc", "curl"),
         needs_root=True,
+        build=Build.OWN,
         checks="the unattended fault test, with all features at once",
     ),
     "client-faults": Job(
@@ -160,65 +208,72 @@ SOAK: Final = {
         checks="`rusd.client` while members fail",
     ),
     "tests": Job(
-        f"{_WITH_ETCD} pytest -n0 -m soak",
+        f"{_WITH_ETCD} python -m pytest -n0 -m soak",
         checks="the tests marked `soak`, including the commands in the documentation",
     ),
     "mutations": Job(
         "python -m tests.mutation $MUTATIONS",
+        build=Build.INTERPRETED,
         checks="that a test fails when a safety guard is disabled",
     ),
-    "kills": Job(
-        f"pytest {_KILL_TESTS} --kills $KILLS", checks="acknowledged writes after `kill -9`"
+    "kills/linux": Job(
+        f"python -m pytest {_KILL_TESTS} --kills $KILLS",
+        checks="acknowledged writes after `kill -9`",
     ),
-    "kills-macos": Job(
-        f"{_MACOS} pytest {_KILL_TESTS}", checks="the same, with macOS's system calls emulated"
+    "kills/macos": Job(
+        f"{_MACOS} python -m pytest {_KILL_TESTS}",
+        checks="the same, with macOS's system calls emulated",
     ),
-    "busy-client": Job(
-        "pytest tests/compat/test_busy_client.py --busy 300",
+    "load/busy-client": Job(
+        "python -m pytest tests/compat/test_busy_client.py --busy 300",
         ("go",),
         checks="five minutes of load from etcd's Go client",
     ),
-    "load": Job(
+    "load/random": Job(
         "python -m tests.load --seed $SEED --seeds $SOAK_RUNS --memory 512 2048",
         ("cc", "go", "strace"),
         checks="that rusd serves the random honest workloads that etcd 3.7 serves",
     ),
     # Only this job enforces the limits on elapsed or CPU time (tests/support/timing.py).
     "timing": Job(
-        "RUSD_TEST_TIMING=1 pytest -n0 tests/compat/test_tracing.py tests/fuzz/test_loop_latency.py"
-        " tests/unit/auth/test_token_fuzz.py tests/integration/upgrade",
+        "RUSD_TEST_TIMING=1 python -m pytest -n0 tests/compat/test_tracing.py"
+        " tests/fuzz/test_loop_latency.py tests/unit/auth/test_token_fuzz.py"
+        " tests/integration/upgrade",
         checks="the tests' limits on elapsed and CPU time",
     ),
-    "benchmarks": Job(
+    "benchmarks/server": Job(
         "python -m benchmarks --short",
         ("cc", "go", "h2load"),
         checks="a short run of the benchmarks",
     ),
-    "client-benchmark": Job("python -m benchmarks.client", checks="the benchmark of `rusd.client`"),
+    "benchmarks/client": Job(
+        "python -m benchmarks.client", checks="the benchmark of `rusd.client`"
+    ),
     "client-versions": Job(
         "tests/integration/client/versions $VENV/bin/python",
+        build=Build.INTERPRETED,
         checks="the oldest and newest grpcio and protobuf",
     ),
     **{
-        f"compat-{kind}": Job(
+        f"compat/{kind}": Job(
             f"python -m tests.compat --kind {kind} --steps 5000 --runs $SOAK_RUNS",
-            checks=f"the same random requests to etcd and to rusd: {requests}",
+            checks=requests,
         )
         for kind, requests in (
-            ("kv", "keys, leases and watches"),
+            ("kv", "the same random requests to etcd and to rusd: keys, leases and watches"),
             ("auth", "users and roles"),
-            ("jwt", "users and roles, with JWT"),
+            ("jwt", "JWT"),
             ("any", "arbitrary field values"),
             ("newer", "against etcd 3.7"),
         )
     },
-    "patroni": Job(
+    "programs/patroni": Job(
         "python -m tests.e2e.patroni",
         ("/usr/lib/postgresql",),
         needs_root=True,
         checks="PostgreSQL failover with Patroni",
     ),
-    "programs": Job(
+    "programs/others": Job(
         "tests/e2e/programs",
         ("jq", "curl", "traefik", "coredns", "vault", "weed"),
         needs_root=True,
@@ -241,9 +296,10 @@ SOAK: Final = {
         checks="Kubernetes' conformance tests, also while members are restarted and replaced",
     ),
     **{
-        f"wheel-{version}": Job(
+        f"wheel/{version}": Job(
             f"python -m tests.e2e.wheel {_find_python(version)}",
             (_find_python(version), "cc", "git", "ip"),
+            build=Build.OWN,
             checks=f"the tutorial, on the wheel from `make dist` with Python {version}",
         )
         for version in ("3.11", "3.14")
@@ -252,28 +308,31 @@ SOAK: Final = {
         "make debian ONLY=",
         ("debootstrap",),
         needs_root=True,
+        build=Build.INTERPRETED,
         checks="`make run` and `make test` in a minimal Debian 12 and 13",
     ),
     "systemd": Job(
         "python -m tests.e2e.containers.unit",
         ("debootstrap", "systemd-nspawn"),
         needs_root=True,
+        build=Build.INTERPRETED,
         checks="the systemd unit",
     ),
     "image": Job(
         "python -m tests.e2e.containers.image",
         ("debootstrap", "dockerd"),
         needs_root=True,
+        build=Build.OWN,
         checks="the image, the Compose cluster, and member add and remove with etcdctl",
     ),
-    "kubeadm": Job(
+    "kubeadm/init": Job(
         "python -m tests.e2e.containers.image --no-checks $VENV/kubeadm.tar"
         " && tests/e2e/containers/kubeadm $VENV/kubeadm.tar",
         (*_KUBERNETES_NODE, "dockerd"),
         needs_root=True,
         checks="kubeadm with rusd as its external and as its stacked etcd",
     ),
-    "kubeadm-migration": Job(
+    "kubeadm/migration": Job(
         "tests/e2e/containers/migrate",
         _KUBERNETES_NODE,
         needs_root=True,
@@ -283,6 +342,7 @@ SOAK: Final = {
         "make helm-lab",
         (*_KUBERNETES_NODE, "dockerd"),
         needs_root=True,
+        build=Build.OWN,
         checks="the Helm chart's day-two operations on a Kubernetes node",
     ),
 }
@@ -291,22 +351,38 @@ SOAK_RESULTS: Final = ResultsPage(
 )
 
 
-def _run_job(job: Job, page: ResultsPage | None) -> JobResult:
-    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+def _run_job(job: Job, build: str, page: ResultsPage | None) -> JobResult:
+    environment = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    command = job.command
+    if job.build is Build.COMPILED:
+        command = f"python -m tests.support.native {build} && python -m compileall -q {build}"
+        command += f" && export PYTHONPATH={build} {COMPILED_RUN_VARIABLE}=1 && {job.command}"
     commit = page.current_commit() if page else ""
     modified = page.files_modified_since(commit) if page else set()
     started_at = time.monotonic()
-    status = subprocess.call(job.command, shell=True, env={**os.environ, "PATH": path})
+    status = subprocess.call(command, shell=True, env=environment)
     return JobResult(
         passed=status == 0,
         elapsed_s=round(time.monotonic() - started_at),
         date=time.strftime("%Y-%m-%d", time.gmtime()),
         commit=commit,
         modified_files=sorted(modified | page.files_modified_since(commit)) if page else [],
+        build=job.build.label,
         parameters=job.parameters(),
         machine=f"{platform.system()} {platform.machine()}, {os.cpu_count()} cores, "
         f"Python {platform.python_version()}",
     )
+
+
+def select_jobs(jobs: Mapping[str, Job], names: Iterable[str]) -> dict[str, Job]:
+    """Returns the named parts, and all parts of the named jobs. Raises click.UsageError."""
+    selected = {}
+    for name in names:
+        parts = {part: job for part, job in jobs.items() if name in (part, job_of(part))}
+        if not parts:
+            raise click.UsageError(f"there is no job {name}; choose from {', '.join(jobs)}")
+        selected.update(parts)
+    return selected
 
 
 def run_jobs(
@@ -325,7 +401,9 @@ def run_jobs(
             succeeded &= not require_all
             continue
         print(f"\n{name}: {os.path.expandvars(job.command)}", flush=True)
-        result = _run_job(job, page)
+        # Not a shared directory, which another runner could replace meanwhile.
+        with tempfile.TemporaryDirectory(prefix="rusd-build-") as build:
+            result = _run_job(job, shlex.quote(build), page)
         if page:
             page.update({name: result})
         outcomes.append(f"{'passed' if result.passed else 'FAILED'}   {name}: {result.elapsed_s} s")
@@ -344,10 +422,11 @@ def main(target: str, names: tuple[str, ...]) -> None:
     for name, size in WHOLE_RUN_SIZES.items():
         os.environ.setdefault(name, str(size))
     jobs, page = (SLOW, None) if target == "slow" else (SOAK, SOAK_RESULTS)
-    if unknown := [name for name in names if name not in jobs]:
-        raise click.UsageError(f"there is no job {unknown[0]}; choose from {', '.join(jobs)}")
+    if target == "slow":
+        # The C compiler's optimisations take longer than the tests that they would speed up.
+        os.environ.setdefault("MYPYC_OPT_LEVEL", "0")
     require_all = bool(names) or (target == "slow" and os.environ.get("CI") == "true")
-    selected = {name: jobs[name] for name in names or jobs}
+    selected = select_jobs(jobs, names) if names else jobs
     sys.exit(not run_jobs(selected, require_all=require_all, page=page))
 
 

@@ -7,7 +7,7 @@ import os
 import re
 import subprocess
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Final
 
@@ -24,7 +24,7 @@ FILTERS: Final = {
 _PAGE: Final = "docs/testing.md"
 _RESULTS: Final = "docs/long-checks.json"
 _MAX_NAMED_FILES: Final = 3
-_NO_RUN_CELLS: Final = "**no recorded run** | |"
+_NO_RUN_CELLS: Final = "**no recorded run** | | |"
 _TABLE: Final = re.compile(r"(<!-- results (\S+) -->).*?(?=<!-- /results -->)", re.DOTALL)
 """A generated table. Its marker selects jobs with comma-separated patterns."""
 
@@ -43,6 +43,8 @@ class JobResult:
     parameters: list[str]
     """Environment variables, as NAME=value."""
     machine: str
+    build: str
+    """Whether rusd ran "compiled" or "interpreted"."""
 
     @property
     def filters(self) -> set[str]:
@@ -54,6 +56,10 @@ class JobResult:
         """The value of each variable that sets a job's length."""
         given = dict(each.split("=", 1) for each in self.parameters)
         return {name: float(given.get(name, whole)) for name, whole in WHOLE_RUN_SIZES.items()}
+
+    @property
+    def is_shortened(self) -> bool:
+        return any(size < WHOLE_RUN_SIZES[name] for name, size in self.sizes.items())
 
     def covers(self, other: "JobResult") -> bool:
         """Returns whether this run checked at least as much as `other`, and so may replace it."""
@@ -68,7 +74,7 @@ class ResultsPage:
 
     root: Path
     descriptions: Mapping[str, str]
-    """What each job checks, by name."""
+    """What each job or part of a job checks, by name."""
 
     def current_commit(self) -> str:
         """Returns the abbreviated hash of HEAD, or an empty string outside a git checkout."""
@@ -105,13 +111,13 @@ class ResultsPage:
 
     def _table(self, patterns: str) -> str:
         results = self._load()
-        rows = ["| job | checks | result | date | commit |", "| --- | --- | --- | --- | --- |"]
+        rows = ["| job | checks | result | build | date | commit |", "| --- " * 6 + "|"]
         for pattern in patterns.split(","):
-            for name in fnmatch.filter(self.descriptions, pattern):
-                runs = _current_runs(results.get(name, []))
-                first, *later = list(map(_format_cells, runs)) or [_NO_RUN_CELLS]
-                rows.append(f"| `{name}` | {self.descriptions[name]} | {first} |")
-                rows += [f"| | a later run of `{name}` | {cells} |" for cells in later]
+            for job in fnmatch.filter(dict.fromkeys(map(job_of, self.descriptions)), pattern):
+                parts = [name for name in self.descriptions if job_of(name) == job]
+                checks = "; ".join(dict.fromkeys(self.descriptions[name] for name in parts))
+                cells, details = _summarize({x: _current_runs(results.get(x, [])) for x in parts})
+                rows += [f"| `{job}` | {checks} | {cells} |", *details]
         return "\n".join(rows)
 
     def _load(self) -> dict[str, list[JobResult]]:
@@ -123,6 +129,35 @@ class ResultsPage:
         if not (self.root / ".git").exists():
             return []
         return subprocess.check_output(["git", *arguments], cwd=self.root, text=True).splitlines()
+
+
+def job_of(name: str) -> str:
+    """Returns the job to which a part such as `sim/core` belongs, or the name of a job itself."""
+    return name.partition("/")[0]
+
+
+def _summarize(parts: Mapping[str, list[JobResult]]) -> tuple[str, list[str]]:
+    """Returns the cells of a job's result, and the rows that show what those leave out.
+
+    A job has passed if each part has passed whole. It has the date and commit of its oldest part.
+    """
+    if not any(parts.values()):
+        return _NO_RUN_CELLS, []
+    whole = []
+    details = []
+    for name, runs in parts.items():
+        if runs and runs[0].passed and not (runs[0].filters or runs[0].is_shortened):
+            whole.append(runs[0])
+        elif len(parts) > 1:
+            details.append(f"| | `{name}` | {_format_cells(runs[0]) if runs else _NO_RUN_CELLS} |")
+        details += [f"| | a later run of `{name}` | {_format_cells(run)} |" for run in runs[1:]]
+    if len(parts) == 1:
+        return _format_cells(runs[0]), details
+    if len(whole) < len(parts):
+        return f"{len(whole)} of {len(parts)} parts complete | | |", details
+    oldest = min(whole, key=lambda run: run.date)
+    builds = ", ".join(sorted({run.build for run in whole}))
+    return _format_cells(replace(oldest, build=builds)), details
 
 
 def _current_runs(runs: list[JobResult]) -> list[JobResult]:
@@ -138,7 +173,7 @@ def _format_cells(result: JobResult) -> str:
     outcome = "passed" if result.passed else "**FAILED**"
     if result.filters:
         outcome += ", *filtered*"
-    elif any(size < WHOLE_RUN_SIZES[name] for name, size in result.sizes.items()):
+    elif result.is_shortened:
         outcome += ", *shortened*"
     if result.parameters and outcome != "passed":
         outcome += f" ({_format_code(result.parameters)})"
@@ -147,7 +182,7 @@ def _format_cells(result: JobResult) -> str:
         commit += f", with changes to {len(result.modified_files)} files"
     elif result.modified_files:
         commit += f", with changes to {_format_code(result.modified_files)}"
-    return " | ".join((outcome, result.date, commit))
+    return " | ".join((outcome, result.build, result.date, commit))
 
 
 def _format_code(items: list[str]) -> str:

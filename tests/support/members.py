@@ -28,6 +28,7 @@ from rusd.testing.process_cluster import ProcessCluster
 from rusd.testing.processes import ExternalProcess, ForkedProcess
 from tests.support.certificates import Certificates
 from tests.support.methods import UNARY_METHODS
+from tests.support.requirements import COMPILED_RUN_VARIABLE
 
 UNSHARE_COMMAND: Final = (
     "unshare",
@@ -152,6 +153,9 @@ class Member(MemberProcess):
         Raises NotReadyError on timeout.
         """
         super().wait_ready(seconds)
+        if COMPILED_RUN_VARIABLE in os.environ and self.command == rusd_command():
+            _, _, last_start = self.log.rpartition("rusd-version")
+            assert "running interpreted" not in last_start, "this job must test the compiled build"
         try:
             wait_for(lambda: not healthy or self._is_healthy(), seconds, "/health")
         except TimeoutError as error:

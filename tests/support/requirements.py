@@ -6,6 +6,8 @@ from typing import Final, NoReturn
 
 import pytest
 
+COMPILED_RUN_VARIABLE: Final = "RUSD_TEST_COMPILED"
+"""Set for a job whose members must run the compiled build."""
 QUICK_RUN_VARIABLE: Final = "RUSD_TEST_QUICK"
 """Set while `make test` runs. tests/fetch-etcd reads it too."""
 

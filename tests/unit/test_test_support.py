@@ -6,15 +6,18 @@ import re
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from unittest.mock import patch
 
 import pytest
 
-from tests.support.jobs import SOAK_RESULTS, Job, run_jobs
-from tests.support.long_checks import ResultsPage
+from tests.support.jobs import SOAK_RESULTS, Build, Job, run_jobs, select_jobs
+from tests.support.long_checks import ResultsPage, job_of
 from tests.support.programs import run_command
 from tests.support.requirements import QUICK_RUN_VARIABLE, require_program
+
+_job = partial(Job, build=Build.INTERPRETED)
 
 
 @pytest.mark.parametrize(
@@ -41,7 +44,7 @@ def test_quick_run_rejects_programs_that_the_machine_has(monkeypatch: pytest.Mon
 
 
 def test_job_summary_says_what_ran_and_what_did_not(capfd: pytest.CaptureFixture[str]) -> None:
-    jobs = {"a": Job("false"), "b": Job("true", ("no-such-program",)), "c": Job("true", ("sh",))}
+    jobs = {"a": _job("false"), "b": _job("true", ("no-such-program",)), "c": _job("true", ("sh",))}
     assert not run_jobs(jobs, require_all=False)
     failed, omitted, passed = capfd.readouterr().out.splitlines()[-3:]
     assert failed.startswith("FAILED   a")
@@ -57,7 +60,9 @@ def test_testing_page_shows_the_recorded_results_of_all_jobs() -> None:
     page = (SOAK_RESULTS.root / "docs/testing.md").read_text()
     assert page == SOAK_RESULTS.render(), "run python -m tests.support.jobs page"
     shown = re.findall(r"^\| `(\S+)` \|", page, re.MULTILINE)
-    assert sorted(shown) == sorted(SOAK_RESULTS.descriptions), "each job must match one marker"
+    assert sorted(shown) == sorted({*map(job_of, SOAK_RESULTS.descriptions)}), (
+        "each job must match one marker"
+    )
 
 
 def _new_page(root: Path, descriptions: dict[str, str]) -> ResultsPage:
@@ -70,7 +75,7 @@ def _run_with(settings: str, program: str, page: ResultsPage) -> list[str]:
     """Runs job `a` with the given variables, and returns the results that the page then shows."""
     variables = dict(each.split("=") for each in settings.split())
     with patch.dict(os.environ, variables, clear=True, PATH=os.defpath):
-        run_jobs({"a": Job(f"{program} $MINUTES")}, require_all=True, page=page)
+        run_jobs({"a": _job(f"{program} $MINUTES")}, require_all=True, page=page)
     return re.findall(r"(?:passed|FAILED)(?:, \w+)?", page.render().replace("*", ""))
 
 
@@ -79,9 +84,9 @@ def test_only_jobs_that_ran_change_their_results(
 ) -> None:
     monkeypatch.setenv("MINUTES", "7")
     page = _new_page(tmp_path, dict.fromkeys("abc", "x"))
-    impossible = Job("true", ("no-such-program",))
-    run_jobs({"a": Job("true"), "b": Job("true $MINUTES")}, require_all=False, page=page)
-    run_jobs({"a": Job("false"), "b": impossible, "c": impossible}, require_all=False, page=page)
+    impossible = _job("true", ("no-such-program",))
+    run_jobs({"a": _job("true"), "b": _job("true $MINUTES")}, require_all=False, page=page)
+    run_jobs({"a": _job("false"), "b": impossible, "c": impossible}, require_all=False, page=page)
     failed, passed, omitted = (row for row in page.render().splitlines() if "| x |" in row)
     assert "FAILED" in failed
     assert "passed" in passed
@@ -130,11 +135,22 @@ def test_failure_stays_recorded_and_is_shown_until_a_pass_covers_it(
     assert [run["passed"] for run in recorded["a"]] == [False, False, True]
 
 
+def test_job_has_passed_only_when_all_its_parts_have(tmp_path: Path) -> None:
+    jobs = {"a/1": _job("true"), "a/2": _job("false"), "ab": _job("true")}
+    page = _new_page(tmp_path, dict.fromkeys(jobs, "x"))
+    for name, shown in ("a/1", "`a/2` | **no recorded run**"), ("a", "`a/2` | **FAILED**"):
+        run_jobs(select_jobs(jobs, [name]), require_all=True, page=page)
+        assert shown in page.render()
+        assert "passed" not in page.render()
+    run_jobs({"a/2": _job("true")}, require_all=True, page=page)
+    assert "| `a` | x | passed | interpreted |" in page.render()
+
+
 def test_concurrent_job_runners_lose_no_result(tmp_path: Path) -> None:
     page = _new_page(tmp_path, {str(number): "" for number in range(40)})
 
     def run(name: str) -> bool:
-        return run_jobs({name: Job("true")}, require_all=True, page=page)
+        return run_jobs({name: _job("true")}, require_all=True, page=page)
 
     with ThreadPoolExecutor(8) as runners:
         assert all(runners.map(run, page.descriptions))
@@ -154,7 +170,7 @@ def test_job_result_names_the_files_that_differ_from_its_commit() -> None:
         ("rm new", ", with changes to `new`"),
         (f"echo changed > code && {commit_all}", ", with changes to `code`"),
     ):
-        assert run_jobs({"a": Job(command)}, require_all=True, page=page)
+        assert run_jobs({"a": _job(command)}, require_all=True, page=page)
         assert f"| {commit}{suffix} |" in page.render()
 
 

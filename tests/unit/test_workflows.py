@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import yaml
 
-from tests.support.jobs import SOAK
+from tests.support.jobs import SOAK, select_jobs
 
 _ROOT: Final = Path(__file__).parents[2]
 _WORKFLOWS: Final = _ROOT / ".github/workflows"
@@ -42,7 +42,8 @@ def test_nightly_groups_took_at_most_half_of_their_time_limit() -> None:
         return float(run["elapsed_s"]) * runs / int(parameters.get("SOAK_RUNS", runs))
 
     for group in soak["strategy"]["matrix"]["jobs"]:
-        assert sum(map(expected_s, group.split())) <= 60 * soak["timeout-minutes"] / 2, group
+        parts = select_jobs(SOAK, group.split())
+        assert sum(map(expected_s, parts)) <= 60 * soak["timeout-minutes"] / 2, group
 
 
 def test_release_publishes_only_after_every_build() -> None:
