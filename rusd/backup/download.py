@@ -33,7 +33,8 @@ def download(
     A regular file appears only when it is complete and durable.
 
     Args:
-        responses: The messages of the Snapshot stream. Errors of the iteration propagate.
+        responses: The messages of the Snapshot stream. The iteration starts once `path` is open,
+            and its errors propagate.
         path: The target file, or a stream (see `is_stream`).
         on_start: Called with the approximate total size. Returns the progress callback, which
             is called with the size of each message.

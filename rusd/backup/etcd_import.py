@@ -81,6 +81,8 @@ def _convert_locked(data: Path, wal: Path, log: Logger) -> None:
             raise NonEmptyWalError("it is running") from None
         identity, last_index = read_initial_wal(wal)
         with BackupReader(db) as backup:
+            if backup.database.meta_page_error is not None:
+                raise backup.database.meta_page_error  # the other page may lack the revision bump
             applied = backup.meta().get(schema.CONSISTENT_INDEX, b"")
             if int.from_bytes(applied, "big") > last_index:
                 raise NonEmptyWalError("member/snap/db has writes that its WAL lacks")

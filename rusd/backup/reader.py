@@ -116,6 +116,7 @@ class BackupReader:
         """Reads the whole file, and returns the hash, revision, key count and size that `etcdutl
         snapshot status` reports. Raises BboltError and SchemaError.
         """
+        self._require_key_bucket()
         crc = 0
         last: bytes | None = None
         live: set[bytes] = set()
@@ -156,6 +157,10 @@ class BackupReader:
                     for item in zip(keys, values, strict=True):
                         check(item)
         page_checker.finish()
+        self._require_key_bucket()
+
+    def _require_key_bucket(self) -> None:
+        """Raises SchemaError if the bucket is missing, which would read like an empty keyspace."""
         if schema.KEY not in self.database.buckets:
             raise SchemaError("not an etcd database: bucket key is missing")
 
@@ -170,6 +175,7 @@ class BackupReader:
 
         Raises BboltError and SchemaError.
         """
+        self._require_key_bucket()
         for keys, values in self._batches(schema.KEY, advance, visit):
             yield RecordBatch(*schema.split_revisions(keys), values)
 

@@ -6,28 +6,28 @@
 4. If revisions are missing, drop the history: reads at old revisions would be silently wrong.
 5. Export the temporary database like any backup.
 
-A key is exported only if its value is provably the newest one. Otherwise it is listed as lost.
+A key whose value is not provably the newest one is listed among the losses.
 """
 
 import fcntl
-import hashlib
 import os
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
 from rusd.auth.store import AUTH_ENABLED_ROW, ROLE_PREFIX, ROOT, USER_PREFIX
-from rusd.backup.download import atomic_output_file
+from rusd.backup.export_file import ProgressBarFactory, export_to_file
 from rusd.backup.reader import ProgressCallback
 from rusd.backup.wal_replay import replay_wal
-from rusd.backup.writer import export
 from rusd.mvcc.store.backend import KEY_TABLES, Backend, get, scan_prefix
+from rusd.mvcc.store.consistency import count_totals, totals_mismatch
 from rusd.mvcc.store.errors import BackendError
 from rusd.mvcc.store.metadata import (
     CONSISTENT_INDEX_ROW,
+    TOTALS_ROW,
     read_store_metadata,
 )
 from rusd.mvcc.store.prefix_quotas import QUOTA_ROW_PREFIX
@@ -41,11 +41,9 @@ from rusd.storage.datadir import current_database
 from rusd.storage.engine import Engine
 from rusd.storage.format_version import has_rusd_data
 from rusd.storage.manifest import STATE_COLUMN_FAMILY, LiveFile, live_files
+from rusd.storage.quarantine import read_corruption_mark
 from rusd.storage.salvage import SalvageReader, describe_file
 from rusd.storage.wal_dir import last_wal_directory
-
-ProgressBarFactory = Callable[[str, int], AbstractContextManager[ProgressCallback]]
-"""Starts a progress bar with a label and a total in bytes, and yields its progress callback."""
 
 _REPLACEMENT_LEASE_TTL_S: Final = 3600
 
@@ -103,6 +101,8 @@ def salvage(
         raise OSError(f"{target} is inside {data}: write the snapshot to another directory")
     report = SalvageReport()
     with _locked(data), TemporaryDirectory(prefix=".salvage-", dir=target.parent) as temporary:
+        if (reason := read_corruption_mark(data)) is not None:
+            report.losses.append(f"unknown data, because {reason}")
         files = _sst_files(database, report)
         with closing(Engine(Path(temporary))) as engine:
             with progress("Reading tables", sum(file.size for file in files)) as advance:
@@ -121,7 +121,7 @@ def salvage(
             checkpoint = Path(temporary, "checkpoint")
             engine.checkpoint(checkpoint)
             engine.cancel_background_work()  # RocksDB would keep compacting the temporary database
-        _write_snapshot(checkpoint, target, progress)
+        export_to_file(checkpoint, target, progress)
     return report
 
 
@@ -176,6 +176,7 @@ class _SalvagedDatabase:
     ) -> None:
         self._tables = tables
         self._report = report
+        self._differs_from_totals = False
         readers = {
             table: SalvageReader(database, [file for file in files if file.table == table])
             for table in (STATE_COLUMN_FAMILY, *KEY_TABLES)
@@ -202,6 +203,16 @@ class _SalvagedDatabase:
         if self._state_reader.has_gap(QUOTA_ROW_PREFIX, QUOTA_ROW_PREFIX + b"\xff"):
             self._report.losses.append("prefix quotas may be missing or obsolete")
         self._repair_leases()
+        self._check_totals()
+
+    def _check_totals(self) -> None:
+        tables = self._tables
+        found = count_totals(tables, sum(1 for _ in scan_prefix(tables.state, ROW_PREFIX)))
+        if self._state_reader.is_unverified(TOTALS_ROW) or not get(tables.state, TOTALS_ROW):
+            self._report.losses.append("the stored totals, which would reveal missing keys")
+        elif mismatch := totals_mismatch(tables, found):
+            self._report.losses.append(f"unknown keys or leases of the database: {mismatch}")
+            self._differs_from_totals = True
 
     def replay_blocker(self) -> str:
         """Returns the reason why WAL entries cannot be replayed safely on the salvaged data, or ""
@@ -211,7 +222,7 @@ class _SalvagedDatabase:
             return "the applied index is lost"
         if self._state_reader.gaps:
             return "their results depend on lost leases or permissions"
-        if self.keys.may_lack_keys:
+        if self.keys.may_lack_keys or self._differs_from_totals:
             return "their results may depend on lost keys"
         return ""
 
@@ -260,16 +271,3 @@ class _SalvagedDatabase:
                 losses.append(
                     f"lease {lease:016x}: recreated with a TTL of {_REPLACEMENT_LEASE_TTL_S} s"
                 )
-
-
-def _write_snapshot(database: Path, target: Path, progress: ProgressBarFactory) -> None:
-    with atomic_output_file(target) as file:
-        export(database, file, int)
-        file.flush()
-        digest = hashlib.sha256()
-        with progress("Writing the checksum", file.tell()) as advance:
-            with Path(file.name).open("rb") as written:
-                while chunk := written.read(1 << 20):
-                    digest.update(chunk)
-                    advance(len(chunk))
-            file.write(digest.digest())

@@ -12,6 +12,7 @@ from rusd.auth.store import AUTH_ENABLED_ROW, AUTH_REVISION_ROW, ROLE_PREFIX, US
 from rusd.backup import schema
 from rusd.backup.bbolt import BucketItems, Buckets, measure, write
 from rusd.mvcc.store.backend import Backend, get, scan_prefix
+from rusd.mvcc.store.consistency import verify_backend
 from rusd.mvcc.store.encoding import U64
 from rusd.mvcc.store.events import read_key_bucket
 from rusd.mvcc.store.metadata import StoreMetadata, read_store_metadata
@@ -33,13 +34,14 @@ def export(checkpoint: Path, target: BinaryIO, on_size: Callable[[int], object])
     """Writes a checkpoint to `target` as a bbolt file, without the trailing SHA-256.
 
     `on_size` is called with the file's size in bytes before the first byte is written. Raises
-    CorruptBackendError if data that the snapshot needs is corrupt, ExportError and OSError.
+    CorruptBackendError if data that the snapshot needs is corrupt or lost, ExportError and OSError.
     """
     live_files(checkpoint)  # with a corrupt MANIFEST, RocksDB may silently open an older state
     with open_read_only(checkpoint) as tables:
         membership = Membership.load(tables.state)
         if membership is None:
             raise ExportError("the checkpoint has no cluster membership")
+        verify_backend(tables, sum(1 for _ in scan_prefix(tables.state, ROW_PREFIX)))
         layout = measure(_buckets(tables, membership))
         on_size(layout.size)
         write(target, _buckets(tables, membership), layout)

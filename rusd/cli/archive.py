@@ -21,7 +21,7 @@ from rusd.cli.ctl.base import command
 from rusd.cli.ctl.errors import CommandError, bad_arguments_error, unsupported_format_error
 from rusd.cli.ctl.flags import TEXT, TIME_SPEC_HELP, flag
 from rusd.cli.ctl.session import CommandSession
-from rusd.cli.ctl.snapshot import NEW_MEMBER_FLAGS, new_member_identity, progress_bar
+from rusd.cli.ctl.snapshot import NEW_MEMBER_FLAGS, new_member_identity, print_members, progress_bar
 from rusd.cli.ctl.time_spec import parse_time_spec
 from rusd.cli.table import format_size
 from rusd.maintenance.archive_status import describe_recovery_point
@@ -193,7 +193,7 @@ def _timeline_to_json(report: "TimelineReport", has_key: bool) -> dict[str, obje
 @click.option(
     "--accept-data-loss",
     is_flag=True,
-    help="If the point is behind a gap, restore the last point before the gap.",
+    help="Restore the last point before a gap, or a point that lacks keys or leases.",
 )
 @click.option(
     "--output",
@@ -232,6 +232,7 @@ def restore(
             raise RestoreError(f"{output} already exists")
         with _open_catalog(url, key_file, _RESTORE_RETRY_S) as catalog:
             from rusd.extensions.archive.restore import prepare_recovery
+            from rusd.extensions.archive.verify import count_mismatch
 
             chosen = catalog.choose_timeline(timeline)
             target = _recovery_target(at, at_index)
@@ -254,14 +255,21 @@ def restore(
                     progress_bar("Restoring", backup.size) as advance,
                 ):
                     metadata = restore_staged(backup, identity, staged, bump, advance)
+                mismatch = count_mismatch(chain, point, staged.directory)
+                if mismatch and not accept_data_loss:
+                    raise RestoreError(
+                        f"{mismatch}. Choose an earlier point, or pass --accept-data-loss"
+                    )
     except RestoreError as error:
         raise CommandError(str(error)) from None
-    for warning in recovery.warnings:
+    for warning in filter(None, (*recovery.warnings, mismatch)):
         click.echo(f"Warning: {warning}", err=True)
     click.echo(
         f"Restored timeline {chain.timeline.name} at {point} to {output or data}"
         + (f"; it continues at revision {metadata.revision}" if bump.mark_compacted else "")
     )
+    if output is None:
+        print_members(identity)
 
 
 def _recovery_target(at: str | None, at_index: int | None) -> "RecoveryTarget":
@@ -372,7 +380,8 @@ def _staged_output(output: Path) -> "Iterator[StagedRestore]":
     """Yields temporary paths to restore to, and then exports that data as the snapshot file
     `output`, which appears completely or not at all.
     """
-    from rusd.storage.datadir import lock_directory, wal_directory
+    from rusd.backup.export_file import export_to_file
+    from rusd.storage.datadir import current_database, lock_directory, wal_directory
     from rusd.storage.restore_staging import StagedRestore
 
     scratch = output.with_name(f".{output.name}.part")
@@ -383,22 +392,4 @@ def _staged_output(output: Path) -> "Iterator[StagedRestore]":
         shutil.rmtree(data, ignore_errors=True)  # left by a killed command
         data.mkdir()
         yield StagedRestore(data, wal_directory(data, ""))
-        _export_snapshot(data, data / "snapshot")
-        (data / "snapshot").rename(output)
-
-
-def _export_snapshot(data_dir: Path, output: Path) -> None:
-    """Writes the data directory `data_dir` to `output` as an etcd snapshot file, with a SHA-256
-    trailer.
-    """
-    from rusd.backup.writer import export
-    from rusd.runtime.syscalls import private_files
-    from rusd.storage.datadir import current_database
-
-    with private_files(), output.open("xb") as file:
-        export(current_database(data_dir / "member"), file, int)
-    digest = sha256()
-    with output.open("rb+") as file:
-        while chunk := file.read(1 << 20):
-            digest.update(chunk)
-        file.write(digest.digest())
+        export_to_file(current_database(data / "member"), output, progress_bar)

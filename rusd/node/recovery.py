@@ -5,9 +5,9 @@ from collections.abc import Callable, Iterable
 from random import Random
 from typing import Final, NamedTuple
 
-from rusd.mvcc.store.backend import scan_prefix
+from rusd.mvcc.store.backend import get, scan_prefix
 from rusd.mvcc.store.keyspace import Keyspace
-from rusd.mvcc.store.metadata import ConsistentIndex
+from rusd.mvcc.store.metadata import REVISION_ROW, ConsistentIndex
 from rusd.node.environment import REAL_ENVIRONMENT
 from rusd.node.error_reporter import InternalErrorReporter
 from rusd.node.errors import BootstrapError, CorruptDataDirError
@@ -82,6 +82,7 @@ def recover(
     membership = Membership.load(state)
     if membership is None:
         membership = _initialize_member(engine, wal, keyspace, identity, level)
+    _check_state_rows(keyspace, membership)
     wal.finish_interrupted_reset(keyspace.consistent_index.log_index)
     if _reset_lagging_wal(wal, keyspace):
         engine.flush()
@@ -133,6 +134,15 @@ def _initialize_member(
     keyspace.write()
     engine.flush()
     return membership
+
+
+def _check_state_rows(keyspace: Keyspace, membership: Membership) -> None:
+    """Raises CorruptDataDirError if a row is lost that would otherwise read as its default."""
+    if get(keyspace.backend.state, REVISION_ROW) is None:
+        raise CorruptDataDirError("the database has lost its revision")
+    configured = {*membership.conf_state.voters, *membership.conf_state.learners}
+    if configured and configured != membership.members.keys():  # a joining member has none
+        raise CorruptDataDirError("the database's members differ from its Raft configuration")
 
 
 def _reset_lagging_wal(wal: Wal, keyspace: Keyspace) -> bool:

@@ -17,7 +17,7 @@ from rusd.cli.ctl.printers import encode_go_json
 from rusd.cli.ctl.session import CommandSession
 from rusd.cli.table import TextTable, format_size
 from rusd.client.methods import ALARM, SNAPSHOT
-from rusd.pb.rpc_pb2 import CORRUPT, AlarmRequest, SnapshotRequest
+from rusd.pb.rpc_pb2 import CORRUPT, AlarmRequest, SnapshotRequest, SnapshotResponse
 from rusd.runtime.replicated_rules import FENCE_PREFIX
 
 # The packages that do the work are imported inside the commands: `--help` does not need them.
@@ -96,14 +96,17 @@ def save(session: CommandSession, args: tuple[str, ...], fence: bool) -> None:
             f" not multiple [{' '.join(settings.endpoints)}]"
         )
     timeout_s = settings.command_timeout if settings.command_timeout_given else None
-    if fence:
-        _fence(session)
     path = Path(args[0])
-    responses = session.client.stream(SNAPSHOT, SnapshotRequest(), timeout_s)
+
+    def responses() -> Iterator[SnapshotResponse]:
+        if fence:  # only now that the file is open
+            _fence(session)
+        yield from session.client.stream(SNAPSHOT, SnapshotRequest(), timeout_s)
+
     with ExitStack() as stack:
         try:
             download(
-                responses, path, lambda size: stack.enter_context(progress_bar("Saving", size))
+                responses(), path, lambda size: stack.enter_context(progress_bar("Saving", size))
             )
         except (DigestError, OSError) as error:
             raise CommandError(str(error)) from None
@@ -130,7 +133,8 @@ def verify(session: CommandSession, args: tuple[str, ...], skip_hash_check: bool
             _with_progress("Checking the checksum", backup, backup.check_digest)
         _with_progress("Checking pages and records", backup, backup.verify)
         _print_status(session, backup)
-    click.echo(f"{args[0]} is intact", err=True)
+    verdict = "is well-formed; its values were not checked" if skip_hash_check else "is intact"
+    click.echo(f"{args[0]} {verdict}", err=True)
 
 
 @command(
@@ -183,6 +187,7 @@ def restore(
         if backup.database.meta_page_error is not None:
             click.echo(f"Warning: {args[0]}: {backup.database.meta_page_error}", err=True)
     click.echo(f"Restored revision {metadata.revision} of {args[0]} to {data}")
+    print_members(identity)
 
 
 @command(
@@ -247,6 +252,13 @@ def new_member_identity(data_dir: str, name: str, **cluster: str) -> "tuple[Path
     return Path(config.data_dir), bootstrap_identity(config)
 
 
+def print_members(identity: "MemberIdentity") -> None:
+    """Prints the members of a restored cluster, in the form of --initial-cluster."""
+    members = (identity.member, *identity.other_members)
+    urls = ",".join(sorted(f"{each.name}={url}" for each in members for url in each.peerURLs))
+    click.echo(f"{'Members' if identity.other_members else 'The only member'}: {urls}")
+
+
 @contextmanager
 def _open_snapshot(args: tuple[str, ...], subcommand: str) -> "Iterator[BackupReader]":
     """Opens the snapshot file named by the command's only argument, and yields its reader. I/O,
@@ -264,7 +276,9 @@ def _open_snapshot(args: tuple[str, ...], subcommand: str) -> "Iterator[BackupRe
         with BackupReader(path) as backup:
             yield backup
     except DigestError as error:
-        raise CommandError(f"{path}: {error} (pass --skip-hash-check to use it anyway)") from None
+        raise CommandError(
+            f"{path}: {error} (pass --skip-hash-check to use it anyway; values may be wrong)"
+        ) from None
     except (BboltError, SchemaError) as error:
         with path.open("rb") as file:
             start = file.read(max(map(len, _DECOMPRESSOR_BY_MAGIC)))

@@ -31,14 +31,15 @@ from rusd.extensions.archive.restore import (
     prepare_recovery,
     recovery_point_at_end,
 )
-from rusd.mvcc.store.backend import scan_prefix
+from rusd.mvcc.store.backend import get, scan_prefix
 from rusd.mvcc.store.keyspace import Keyspace
+from rusd.mvcc.store.metadata import TOTALS_ROW, TOTALS_STRUCT
 from rusd.node.identity import bootstrap_identity
 from rusd.pb.archive_pb2 import Digest, Summary
 from rusd.runtime.steps import run_to_completion
 from rusd.statemachine.lessor import ROW_PREFIX, Lessor
 from rusd.storage.datadir import current_database
-from rusd.storage.engine import open_read_only
+from rusd.storage.engine import open_read_only, open_state_table
 
 RESTORE_RETRY_TIMEOUT_S: Final = 120.0
 """How long a restore retries a failing object store request before it gives up."""
@@ -111,6 +112,23 @@ def verify(
     base = recovery_point_at_end(manifest)
     is_authenticated = bool(manifest.key_id)
     return VerifyResult(timeline.name, base, hashed, newest, summary, is_authenticated)
+
+
+def count_mismatch(chain: BackupChain, point: RecoveryPoint, data: Path) -> str:
+    """Describes how the data directory `data`, restored to `point`, differs from the cluster's
+    counts; "" if it does not. They are known only at the end of a segment. Raises OSError.
+    """
+    expected = {each.end.index: each.summary for each in chain.headers}.get(point.index)
+    if expected is None or not point.is_whole_entry:
+        return ""
+    with open_state_table(current_database(data / "member")) as state:
+        keys, _, leases = TOTALS_STRUCT.unpack(get(state, TOTALS_ROW) or b"")
+    if (keys, leases) == (expected.keys, expected.leases):
+        return ""
+    return (
+        f"the archive has {keys} keys and {leases} leases at {point}, but the cluster had "
+        f"{expected.keys} and {expected.leases}"
+    )
 
 
 def _restore(

@@ -3,7 +3,8 @@
 from collections.abc import Callable
 from operator import itemgetter
 
-from rusd.mvcc.store.backend import EVENTS_TABLE, HISTORY_TABLE, LATEST_TABLE, Backend, scan
+from rusd.mvcc.store.backend import EVENTS_TABLE, HISTORY_TABLE, LATEST_TABLE, Backend
+from rusd.mvcc.store.consistency import count_totals
 from rusd.mvcc.store.encoding import NO_REVISION, delete_event, u64_at
 from rusd.mvcc.store.metadata import TOTALS_ROW, TOTALS_STRUCT
 from rusd.mvcc.store.rows import (
@@ -12,7 +13,6 @@ from rusd.mvcc.store.rows import (
     history_row,
     latest_value,
     pack_meta,
-    size_in_meta,
 )
 
 SortedRows = list[tuple[bytes, bytes | None]]
@@ -80,8 +80,4 @@ def totals_row(backend: Backend, lease_count: int) -> tuple[bytes, bytes]:
     """Returns the state row for `Keyspace.verify_totals`, once all rows are ingested. Raises
     `BackendError`.
     """
-    key_count = live_bytes = 0
-    for _, meta in scan(backend.latest, b"", None):
-        key_count += 1
-        live_bytes += size_in_meta(meta)
-    return TOTALS_ROW, TOTALS_STRUCT.pack(key_count, live_bytes, lease_count)
+    return TOTALS_ROW, TOTALS_STRUCT.pack(*count_totals(backend, lease_count))

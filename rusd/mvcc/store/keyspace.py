@@ -7,6 +7,7 @@ batch until `write` passes them to RocksDB or `rollback` discards them.
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import filterfalse, repeat
 from time import monotonic
 from typing import Final, Protocol
@@ -14,7 +15,7 @@ from typing import Final, Protocol
 from rocksdict import WriteBatch
 
 from rusd.mvcc.store import tombstone_blocks
-from rusd.mvcc.store.backend import Backend, get
+from rusd.mvcc.store.backend import Backend
 from rusd.mvcc.store.bulk_delete import (
     BulkDelete,
     discard_staged_tombstones,
@@ -22,6 +23,7 @@ from rusd.mvcc.store.bulk_delete import (
     stage_tombstones,
 )
 from rusd.mvcc.store.change_capture import ChangeCapture
+from rusd.mvcc.store.consistency import totals_mismatch
 from rusd.mvcc.store.disk_reader import DiskReader
 from rusd.mvcc.store.encoding import (
     NO_REVISION,
@@ -142,6 +144,12 @@ class LeaseIndex(Protocol):
     def __len__(self) -> int: ...
 
 
+def _attach_stored(leases: LeaseIndex, lease: int, key: bytes) -> None:
+    if lease not in leases:
+        raise CorruptBackendError(f"the database is corrupt: a key's lease {lease:x} is missing")
+    leases.attach(lease, key)
+
+
 @dataclass(slots=True)
 class KeyspaceCounters:
     """Operation counts since the member started, for metrics and the space quota."""
@@ -170,7 +178,7 @@ class Keyspace:
         if cache_bytes is None:
             cache_bytes = memory.value_cache_bytes
         self.disk = DiskReader(now)
-        self.state = KeyspaceState(backend, cache_bytes, leases.attach, self.disk)
+        self.state = KeyspaceState(backend, cache_bytes, partial(_attach_stored, leases), self.disk)
         """The backend, key index and caches. It is private to this package.
 
         Installing a snapshot replaces this object, which happens only between two log entries.
@@ -286,13 +294,8 @@ class Keyspace:
         """Raises `CorruptBackendError` unless what was loaded matches the totals that were stored
         with it. A new backend has none.
         """
-        row = get(self.backend.state, TOTALS_ROW)
-        if row is not None and TOTALS_STRUCT.unpack(row) != self.totals():
-            text = "{} keys of {} bytes and {} leases"
-            raise CorruptBackendError(
-                f"the database is corrupt: it has {text.format(*self.totals())}, "
-                f"but was written with {text.format(*TOTALS_STRUCT.unpack(row))}"
-            )
+        if mismatch := totals_mismatch(self.backend, self.totals()):
+            raise CorruptBackendError(f"the database is corrupt: {mismatch}")
 
     def has_room_for(self, key_count: int) -> bool:
         """Returns whether a request that covers `key_count` keys may join the pending batch. If

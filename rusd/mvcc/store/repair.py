@@ -1,6 +1,6 @@
 """Rebuilds a consistent keyspace from the readable rows of a corrupt backend, for salvage.
 
-A key is kept only if its value is provably the newest one. Otherwise it is listed as lost.
+A key whose value is not provably the newest one is listed among the losses.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -18,6 +18,7 @@ from rusd.mvcc.store.backend import (
     new_batch,
     scan,
 )
+from rusd.mvcc.store.consistency import are_events_linked, count_totals, mismatched_keys
 from rusd.mvcc.store.encoding import (
     DELETE_EVENT_TAG,
     NO_REVISION,
@@ -30,6 +31,8 @@ from rusd.mvcc.store.metadata import (
     COMPACTED_ROW,
     PHYSICALLY_COMPACTED_ROW,
     REVISION_ROW,
+    TOTALS_ROW,
+    TOTALS_STRUCT,
     read_store_metadata,
 )
 from rusd.mvcc.store.read_view import decode_kv
@@ -108,6 +111,7 @@ class KeyspaceRepair:
             (self._history_reader, tables.history_family),
         ):
             self._write(family, self._rows_to_copy(reader, advance))
+        self._has_lost_events = bool(self._events_reader.gaps)
         self._has_lost_metadata = any(
             map(state_reader.is_unverified, (REVISION_ROW, COMPACTED_ROW, PHYSICALLY_COMPACTED_ROW))
         )
@@ -134,7 +138,10 @@ class KeyspaceRepair:
         self._repair_revision()
         if self._latest_reader.gaps:
             self._write(self._tables.latest_family, self._rebuilt_latest(is_lease_gone))
-        if self._events_reader.gaps:
+        if not self._has_lost_events and not are_events_linked(self._tables):
+            self._reconcile_with_events(is_lease_gone)
+        self._compare_copies()
+        if self._has_lost_events:
             self._write(self._tables.latest_family, self._placeholder_rows())
 
     def attached_leases(self) -> set[int]:
@@ -155,8 +162,9 @@ class KeyspaceRepair:
             if _main_revision(get(tables.latest, key) or b"") == revision:
                 self._write(tables.latest_family, [(key, None)])
                 self._losses.append(f"key {quote_key(key)}: its value of revision {revision}")
-        if self._events_reader.gaps or self._has_lost_metadata:
+        if self._has_lost_events or self._has_lost_metadata:
             self._drop_history()
+        self._write(None, [(TOTALS_ROW, None)])  # they count the lost keys too
         return sum(1 for _ in scan(tables.latest, b"", None))
 
     def _drop_history(self) -> None:
@@ -187,7 +195,7 @@ class KeyspaceRepair:
 
     def _repair_revision(self) -> None:
         tables = self._tables
-        if self._state_reader.is_unverified(REVISION_ROW):
+        if self._state_reader.is_unverified(REVISION_ROW) or not get(tables.state, REVISION_ROW):
             revision = max(
                 read_store_metadata(tables.state).revision,
                 max(
@@ -230,17 +238,44 @@ class KeyspaceRepair:
                     "is unreadable"
                 )
             elif is_put:
-                item = (get(tables.events, position) or b"")[REVISION_STRUCT.size :]
-                kv = decode_kv(item)
-                # A restored key may name a lease that is gone. It then has none.
-                lease = 0 if is_lease_gone(kv.lease) else kv.lease
-                yield key, pack_meta(position, item, kv.create_revision, kv.version, lease) + item
+                yield key, self._latest_row(position, is_lease_gone)
         if self._events_reader.gaps:
             losses += [
                 f"keys from {quote_key(gap.first)} to {quote_key(gap.last)} that were last written "
                 "in a lost revision: their names are unknown"
                 for gap in self._latest_reader.gaps
             ]
+
+    def _latest_row(self, position: bytes, is_lease_gone: Callable[[int], bool]) -> bytes:
+        """Returns the row of the `latest` table for the put at `position`."""
+        item = (get(self._tables.events, position) or b"")[REVISION_STRUCT.size :]
+        kv = decode_kv(item)
+        # A restored key may name a lease that is gone. It then has none.
+        lease = 0 if is_lease_gone(kv.lease) else kv.lease
+        return pack_meta(position, item, kv.create_revision, kv.version, lease) + item
+
+    def _reconcile_with_events(self, is_lease_gone: Callable[[int], bool]) -> None:
+        """Handles rows that were lost without a failed checksum. The totals tell whether those of
+        the `latest` table are among them.
+        """
+        tables = self._tables
+        row = get(tables.state, TOTALS_ROW)
+        is_counted = row and TOTALS_STRUCT.unpack(row)[:2] == count_totals(tables, 0)[:2]
+        for key, listed, newest in mismatched_keys(tables):
+            if newest > listed and (listed != NO_REVISION or not is_counted):
+                self._write(tables.latest_family, [(key, self._latest_row(newest, is_lease_gone))])
+            self._losses.append(
+                f"key {quote_key(key)} differed from its history, and may be obsolete or missing"
+            )
+        self._has_lost_events = not are_events_linked(tables)
+
+    def _compare_copies(self) -> None:
+        """Reports the small values whose two copies differ."""
+        for key, row in scan(self._tables.latest, b"", None):
+            if len(row) > KEY_META_BYTES:
+                event = get(self._tables.events, row[: REVISION_STRUCT.size])
+                if event and event[REVISION_STRUCT.size :] != row[KEY_META_BYTES:]:
+                    self._losses.append(f"key {quote_key(key)} had two values, and may be wrong")
 
     def _may_be_replaced(
         self,

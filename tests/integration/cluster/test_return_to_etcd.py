@@ -129,3 +129,11 @@ def test_checkpointed_lease_is_renewed_for_its_granted_ttl_on_etcd(lab: Lab, etc
         CONVERGENCE_TIMEOUT_S,
         "a renewal for the whole TTL",
     )
+
+
+def test_cluster_is_not_fenced_if_the_file_cannot_be_opened(lab: Lab) -> None:
+    source = lab.member(rusd_command()).start()
+    path = lab.directory / "missing" / "to-etcd.db"
+    saved = rusd("snapshot", "save", path, "--fence", f"--endpoints={source.endpoint}")
+    assert "No such file" in saved.stderr
+    assert not corrupt_alarms(source)

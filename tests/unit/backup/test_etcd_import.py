@@ -39,6 +39,7 @@ from tests.support.crash_injection import run_until_crash
 from tests.support.inprocess_member import running
 from tests.support.members import Member, rusd_command
 from tests.support.node.snapshot.transferring import SENDER, snapshot_peer
+from tests.support.storage.corruption import flip_bit
 
 FIRST_WAL_FILE = f"wal/{0:016x}-{0:016x}.wal"
 SILENT_LOGGER = Logger(outputs=())
@@ -258,6 +259,11 @@ async def test_conversion_never_overwrites_earlier_data_of_rusd(
     with pytest.raises(OSError, match=match):
         convert_etcd_data_dir(data, str(wal), SILENT_LOGGER)
     assert file_contents(tmp_path) == before
+    if kept != "wal":
+        (data / "member" / "snap").rename(tmp_path / "snap")  # as advised, to keep rusd's data
+        assert not is_etcd_data_dir(data)
+        async with running(data, f"--wal-dir={wal}") as member:
+            assert member.keyspace.key_count == 0
 
 
 async def test_emptied_copy_of_etcds_data_is_not_taken_for_an_interrupted_conversion(
@@ -288,3 +294,12 @@ async def test_conversion_does_not_inherit_the_corruption_of_an_undone_one(
     convert_etcd_data_dir(data, "", SILENT_LOGGER)
     async with running(data) as converted:
         assert converted.keyspace.is_live(b"k")
+
+
+def test_conversion_does_not_fall_back_to_the_other_meta_page(etcdutl_data_dir: Path) -> None:
+    database = etcdutl_data_dir / "member" / "snap" / "db"
+    flip_bit(database, 40)
+    with pytest.raises(OSError, match="is corrupt"):
+        convert_etcd_data_dir(etcdutl_data_dir, "", SILENT_LOGGER)
+    flip_bit(database, 40)
+    convert_etcd_data_dir(etcdutl_data_dir, "", SILENT_LOGGER)

@@ -4,10 +4,19 @@ import random
 from pathlib import Path
 from subprocess import PIPE, Popen
 
+import pytest
+
 from rusd.backup import schema
 from rusd.backup.bbolt.reader import BboltDatabase
 from rusd.backup.export_worker import SIZE_PREFIX
+from rusd.mvcc.store.backend import scan
+from rusd.mvcc.store.compaction import compact_physically
+from rusd.mvcc.store.consistency import are_events_linked
+from rusd.mvcc.store.encoding import REVISION_STRUCT
+from rusd.mvcc.store.errors import CorruptBackendError
+from rusd.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest
 from rusd.runtime.version_guard import worker_command
+from rusd.statemachine.entry import RequestKind
 from tests.support.backup.files import apply_random_requests, export_snapshot
 from tests.support.node.snapshot.transferring import SENDER, snapshot_peer
 
@@ -39,3 +48,39 @@ async def test_export_includes_cluster_version_and_auth_revision(tmp_path: Path)
             version, auth = (list(backup.items(each)) for each in (schema.CLUSTER, schema.AUTH))
     assert version == [(b"clusterVersion", b"3.7.0")]
     assert auth == [(b"authRevision", (1).to_bytes(8, "big"))]
+
+
+async def test_export_fails_while_a_row_that_decides_a_key_or_lease_is_lost(tmp_path: Path) -> None:
+    async with snapshot_peer(tmp_path / "member", SENDER) as member:
+        member.grant(7, 60)
+        for key in (b"a", b"a", b"b", b"c"):
+            member.put(key, b"v")
+        member.apply((RequestKind.DELETE_RANGE, DeleteRangeRequest(key=b"c").SerializeToString()))
+        tables = member.engine.tables
+        for lost, table, start in (
+            ("overwrite", tables.events, REVISION_STRUCT.pack(3, 0)),
+            ("creation", tables.events, REVISION_STRUCT.pack(4, 0)),
+            ("deletion", tables.events, REVISION_STRUCT.pack(6, 0)),
+            ("key", tables.latest, b"b"),
+            ("lease", tables.state, b"lease/"),
+        ):
+            name, row = next(scan(table, start, None))
+            table.delete(name)
+            with pytest.raises(CorruptBackendError, match="the database is corrupt"):
+                export_snapshot(member, tmp_path / lost)
+            table.put(name, row)
+        tables.events.delete(REVISION_STRUCT.pack(2, 0))  # only an old version
+        export_snapshot(member, tmp_path / "backup")
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_events_are_linked_at_each_step_of_a_compaction(tmp_path: Path, seed: int) -> None:
+    """Otherwise a backup would need memory for all keys, and a salvage would drop the history."""
+    async with snapshot_peer(tmp_path, SENDER) as member:
+        keyspace = member.applier.keyspace
+        apply_random_requests(member, random.Random(seed))
+        assert are_events_linked(keyspace.backend)
+        compaction = CompactionRequest(revision=keyspace.revision)
+        member.apply((RequestKind.COMPACT, compaction.SerializeToString()))
+        assert all(are_events_linked(keyspace.backend) for _ in compact_physically(keyspace, 5))
+        assert are_events_linked(keyspace.backend)

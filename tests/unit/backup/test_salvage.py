@@ -1,5 +1,6 @@
 """Salvage of real data directories: each key is either current or reported as lost."""
 
+import gc
 import os
 import shutil
 import subprocess
@@ -17,10 +18,11 @@ from rusd.backup import schema
 from rusd.backup.reader import BackupReader
 from rusd.backup.restore import RevisionBump, restore
 from rusd.backup.salvage import SalvageReport, salvage
-from rusd.mvcc.store.backend import EVENTS_TABLE, HISTORY_TABLE, LATEST_TABLE, scan_prefix
+from rusd.mvcc.store.backend import EVENTS_TABLE, HISTORY_TABLE, LATEST_TABLE, scan, scan_prefix
 from rusd.mvcc.store.compaction import compact_physically
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.mvcc.store.repair import quote_key
+from rusd.mvcc.store.rows import KEY_META_BYTES
 from rusd.node.identity import MemberIdentity
 from rusd.node.recovery import recover
 from rusd.pb import rpc_pb2 as rpc
@@ -33,7 +35,7 @@ from rusd.storage.datadir import current_database, lock_directory
 from rusd.storage.engine import Engine
 from rusd.storage.format_version import ensure_format
 from rusd.storage.manifest import STATE_COLUMN_FAMILY, live_files
-from rusd.storage.quarantine import move_to_quarantine
+from rusd.storage.quarantine import clear_corruption_mark, mark_corrupt, move_to_quarantine
 from rusd.storage.wal import Wal, read_past_corruption
 from rusd.storage.wal_dir import resolve_wal_directory
 from tests.support.members import rusd_command
@@ -235,6 +237,49 @@ def test_salvage_never_exports_a_deleted_key_or_an_old_value(
     assert items.items() <= source.items.items()
     unnamed = source.items.keys() - items.keys() - _keys_reported_lost(report, source.items)
     assert not unnamed or any("names are unknown" in line for line in report.losses)
+
+
+@pytest.mark.parametrize(
+    ("lost", "loss"),
+    [
+        ("event", "differed from its history"),
+        ("latest", "differed from its history"),
+        ("event and latest", "but was written with"),
+        ("copy", "had two values"),
+        ("totals", "the stored totals"),
+        ("revision", "the current revision"),
+    ],
+)
+def test_salvage_reports_rows_that_were_lost_with_valid_checksums(
+    source: SalvageSource, lost: str, loss: str
+) -> None:
+    gc.collect()  # the keyspace that wrote the data still holds its lock
+    with closing(Engine(source.data / "member")) as engine:
+        rows = scan(engine.tables.latest, b"", None)
+        small = [each for each in rows if len(each[1]) > KEY_META_BYTES]
+        key, row = min(small, key=lambda each: each[1])  # its earlier versions are compacted
+        if "event" in lost:
+            engine.tables.events.delete(row[:12])
+        if "latest" in lost:
+            engine.tables.latest.delete(key)
+        if lost == "copy":
+            engine.tables.latest.put(key, row[:100] + bytes(9) + row[109:])
+        engine.tables.state.delete(lost.encode())
+    source.append_to_wal(_put(b"new", b"1"))
+    report, items = source.salvage()
+    assert loss in report.losses[0]
+    if lost == "event and latest":
+        del source.items[key]  # and the WAL is not applied, because it may depend on that key
+    else:
+        del items[b"new"]
+    assert items == source.items
+
+
+def test_salvage_reports_that_a_quorum_has_contradicted_the_data(source: SalvageSource) -> None:
+    mark_corrupt(source.data, "a quorum contradicts it")
+    assert source.salvage()[0].losses == ["unknown data, because a quorum contradicts it"]
+    clear_corruption_mark(source.data)
+    assert source.salvage()[0].losses == []
 
 
 def test_salvage_applies_no_entry_that_depends_on_a_lost_value(source: SalvageSource) -> None:

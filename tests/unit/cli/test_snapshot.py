@@ -76,6 +76,27 @@ def test_snapshot_restore_prints_the_revision_and_directory(backup: Path) -> Non
     """A second restore into the same directory is rejected."""
     data = backup.with_name("data")
     result = run("restore", backup, "--data-dir", data)
-    assert (result.exit_code, result.stdout) == (0, f"Restored revision 2 of {backup} to {data}\n")
+    assert result.exit_code == 0
+    assert result.stdout.splitlines() == [
+        f"Restored revision 2 of {backup} to {data}",
+        "The only member: default=http://localhost:2380",
+    ]
     assert "not empty" in run("restore", backup, "--data-dir", data).stderr
     assert [path for path in (data, *data.rglob("*")) if path.stat().st_mode & 0o077] == []
+
+
+def test_snapshot_with_a_changed_key_is_restored_only_on_request(backup: Path) -> None:
+    intact = backup.read_bytes()
+    backup.write_bytes(intact.replace(put_record(2)[1], put_record(2, b"x")[1]))
+    restore = ("restore", backup, "--data-dir", backup.with_name("data"))
+    assert "pass --skip-hash-check" in run(*restore).stderr
+    assert run(*restore, "--skip-hash-check").exit_code == 0
+    assert "values were not checked" in run("verify", backup, "--skip-hash-check").stderr
+    backup.write_bytes(intact)
+    assert "is intact" in run("verify", backup).stderr
+
+
+def test_snapshot_without_a_key_bucket_is_not_taken_for_an_empty_one(backup: Path) -> None:
+    backup.write_bytes(backup.read_bytes().replace(b"key", b"kex"))
+    for command in (("status",), ("restore", f"--data-dir={backup.with_name('data')}")):
+        assert "bucket key is missing" in run(*command, backup, "--skip-hash-check").stderr

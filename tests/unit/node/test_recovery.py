@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from rusd.mvcc.store.backend import scan
 from rusd.mvcc.store.errors import CorruptBackendError
 from rusd.mvcc.store.events import read_events
 from rusd.mvcc.store.metadata import ConsistentIndex, DurableLogPosition
@@ -454,4 +455,23 @@ def test_recovery_rejects_a_database_that_differs_from_its_totals(
             keyspace.backend.latest.put(b"k", old_row)
     expected = "was written with 1 keys of 7 bytes and 1 leases"
     with pytest.raises(CorruptBackendError, match=expected), directory.recovered():
+        pass
+
+
+@pytest.mark.parametrize("row", [b"lease/", b"revision", b"conf_state", b"member/"])
+def test_recovery_reports_a_lost_state_row_as_corruption(tmp_path: Path, row: bytes) -> None:
+    directory = MemberDirectory(tmp_path)
+    with directory.recovered(MemberIdentity(1, Member(ID=1), (Member(ID=2),))) as recovered:
+        keyspace = recovered.applier.keyspace
+        lessor = recovered.applier.lessor
+        lessor.grant(7, 60, 1)
+        keyspace.set_state_row(lessor.row_name(7), lessor.row(7))
+        keyspace.put(b"k", b"v", 7)
+        keyspace.end_txn()
+        keyspace.write()
+    with directory.recovered() as recovered:
+        state = recovered.applier.keyspace.backend.state
+        state.delete(next(scan(state, row, None))[0])
+        del state
+    with pytest.raises((CorruptBackendError, CorruptDataDirError)), directory.recovered():
         pass

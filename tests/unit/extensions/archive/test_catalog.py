@@ -111,7 +111,8 @@ def sample(original_archive: SampleArchive, tmp_path: Path) -> SampleArchive:
 def test_gap_needs_a_flag_that_accepts_the_loss(
     sample: SampleArchive, tamper: Callable[[Path, Path], object], reason: str
 ) -> None:
-    tamper(sample.segment_of(b"d"), sample.segment_of(b"a"))
+    intact = {path: path.read_bytes() for path in map(sample.segment_of, (b"d", b"a"))}
+    tamper(*intact)
     error = sample.restore_error(sample.key_flag)
     assert reason in error
     assert f"revision {sample.revisions[b'c']} " in error
@@ -119,6 +120,10 @@ def test_gap_needs_a_flag_that_accepts_the_loss(
     assert sample.run("verify", sample.key_flag).exit_code == sample.run("status").exit_code == 1
     assert sample.restored_value(sample.key_flag, "--accept-data-loss") == b"c"
     assert sample.restored_value(sample.key_flag, f"--at={sample.revisions[b'a']}") == b"a"
+    for path, content in intact.items():
+        path.write_bytes(content)
+    assert sample.run("verify", sample.key_flag).exit_code == sample.run("status").exit_code == 0
+    sample.restore(sample.key_flag)
 
 
 @pytest.mark.parametrize("pattern", ["*.manifest", "*.age"])

@@ -236,6 +236,9 @@ async def test_member_verifies_its_archive_before_a_base_backup(archive: Archive
             archive.elapsed_s += 86400
             await until(lambda: report_of(member).unrestorable, "a failed test restore")
         await until(lambda: "test restore failed" in report_of(member).failure, "its report")
+        await until(lambda: report_of(member).last_base > archive.time() - 3600, "the base backup")
+        archive.elapsed_s += 86400
+        await until(lambda: not report_of(member).unrestorable, "a successful test restore")
 
 
 async def test_base_backup_that_is_corrupted_during_its_upload_is_not_trusted(

@@ -68,7 +68,15 @@ async def test_verify_fails_if_the_restore_omits_something(
     def nothing(*_: object) -> Iterator[Any]:
         return iter(())
 
+    original = getattr(PointInTimeBackup, part)
     monkeypatch.setattr(PointInTimeBackup, part, nothing)
     result = archive.run("verify")
     assert result.exit_code == 1
     assert reason in result.output
+    if part != "roles":
+        assert "the cluster had 1 and 1" in archive.restore_error()
+        forced = archive.run("restore", f"--output={archive.root / 'db'}", "--accept-data-loss")
+        assert (forced.exit_code, "Warning: the archive has" in forced.output) == (0, True)
+    monkeypatch.setattr(PointInTimeBackup, part, original)
+    assert archive.run("verify").exit_code == 0
+    assert archive.restored_value() == b"v"

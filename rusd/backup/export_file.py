@@ -1,0 +1,27 @@
+"""Saves a database that no member uses as a snapshot file."""
+
+import hashlib
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from pathlib import Path
+
+from rusd.backup.download import atomic_output_file
+from rusd.backup.reader import ProgressCallback
+from rusd.backup.writer import export
+
+ProgressBarFactory = Callable[[str, int], AbstractContextManager[ProgressCallback]]
+"""Starts a progress bar with a label and a total in bytes, and yields its progress callback."""
+
+
+def export_to_file(database: Path, target: Path, progress: ProgressBarFactory) -> None:
+    """Like `export`, but adds the SHA-256. `target` appears when it is complete and durable."""
+    with atomic_output_file(target) as file:
+        export(database, file, int)
+        file.flush()
+        digest = hashlib.sha256()
+        with progress("Writing the checksum", file.tell()) as advance:
+            with Path(file.name).open("rb") as written:
+                while chunk := written.read(1 << 20):
+                    digest.update(chunk)
+                    advance(len(chunk))
+            file.write(digest.digest())

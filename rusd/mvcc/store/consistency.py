@@ -1,0 +1,102 @@
+"""Finds lost rows, which no checksum reveals, by comparing what a backend stores twice.
+
+The live keys are in the latest table, are counted in the totals, and result from the events. All
+functions block, and raise `BackendError`.
+"""
+
+from collections.abc import Iterator
+
+from rusd.mvcc.store.backend import Backend, get, scan
+from rusd.mvcc.store.encoding import (
+    DELETE_EVENT_TAG,
+    NO_REVISION,
+    REVISION_STRUCT,
+    event_key,
+    u64_at,
+)
+from rusd.mvcc.store.errors import CorruptBackendError
+from rusd.mvcc.store.metadata import TOTALS_ROW, TOTALS_STRUCT, read_store_metadata
+from rusd.mvcc.store.rows import size_in_meta
+from rusd.mvcc.store.tombstone_blocks import scan_events
+
+Totals = tuple[int, int, int]
+"""The number of live keys, their bytes with values, and the number of leases."""
+
+
+def verify_backend(backend: Backend, lease_count: int) -> None:
+    """Raises `CorruptBackendError` unless the events result in the live keys, and those and the
+    leases match the totals.
+    """
+    if mismatch := totals_mismatch(backend, count_totals(backend, lease_count)):
+        raise CorruptBackendError(f"the database is corrupt: {mismatch}")
+    if not are_events_linked(backend) and next(mismatched_keys(backend), None) is not None:
+        raise CorruptBackendError(
+            "the database is corrupt: its keys differ from their history. Use another member, and "
+            "see docs/operations/corruption.md"
+        )
+
+
+def count_totals(backend: Backend, lease_count: int) -> Totals:
+    """Computes the totals from the latest table."""
+    key_count = live_bytes = 0
+    for _, meta in scan(backend.latest, b"", None):
+        key_count += 1
+        live_bytes += size_in_meta(meta)
+    return key_count, live_bytes, lease_count
+
+
+def totals_mismatch(backend: Backend, found: Totals) -> str:
+    """Describes how `found` differs from the stored totals; "" if it does not, or if there are
+    none, as in a new backend.
+    """
+    row = get(backend.state, TOTALS_ROW)
+    if row is None or TOTALS_STRUCT.unpack(row) == found:
+        return ""
+    text = "{} keys of {} bytes and {} leases"
+    stored = text.format(*TOTALS_STRUCT.unpack(row))
+    return f"it has {text.format(*found)}, but was written with {stored}"
+
+
+def are_events_linked(backend: Backend) -> bool:
+    """Returns whether the stored puts are exactly those that the live keys and the later events
+    refer to. If so, there are no `mismatched_keys`. It needs no memory for the keys.
+    """
+    metadata = read_store_metadata(backend.state)
+    balance = 0
+    for position, row in _scan_committed_events(backend):
+        if row[12] != DELETE_EVENT_TAG:
+            balance ^= hash(position)
+        replaced = row[:12]
+        if replaced != NO_REVISION:
+            revision = u64_at(position, 0)
+            if revision > metadata.compacted_revision or (
+                revision > metadata.physically_compacted_revision and get(backend.events, replaced)
+            ):
+                balance ^= hash(replaced)
+    for _, meta in scan(backend.latest, b"", None):
+        balance ^= hash(meta[:12])
+    return not balance
+
+
+def mismatched_keys(backend: Backend) -> Iterator[tuple[bytes, bytes, bytes]]:
+    """Yields each key on which the latest table and the events disagree, with the packed revision
+    of its value according to each. That is `NO_REVISION` where the key is not live.
+    """
+    newest: dict[bytes, bytes] = {}
+    for position, row in _scan_committed_events(backend):
+        if row[12] == DELETE_EVENT_TAG:
+            newest.pop(event_key(row[12:]), None)
+        else:
+            newest[event_key(row[12:])] = position
+    for key, meta in scan(backend.latest, b"", None):
+        position = newest.pop(key, NO_REVISION)
+        if position != meta[:12]:
+            yield key, meta[:12], position
+    for key, position in newest.items():
+        yield key, NO_REVISION, position
+
+
+def _scan_committed_events(backend: Backend) -> Iterator[tuple[bytes, bytes]]:
+    """Leaves out the events that an unfinished bulk delete has staged."""
+    end = REVISION_STRUCT.pack(read_store_metadata(backend.state).revision + 1, 0)
+    return scan_events(backend.events, b"", end)
