@@ -14,7 +14,7 @@ from typing import Final
 
 from rusd.maintenance.compactor import Compactor
 from rusd.mvcc.store.errors import BackendError, KeyspaceError
-from rusd.mvcc.store.hashing import HashResult, hash_history
+from rusd.mvcc.store.hashing import HashResult, hash_history, hash_keys
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.node.linearizable_read import UNCONFIRMED_READ_ERRORS, ReadIndexBatcher
 from rusd.node.proposer import Proposer
@@ -26,6 +26,7 @@ from rusd.peers.protocol import PeerMethod
 from rusd.peers.transport import PeerTransport
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import PeriodicTask, run_steps
+from rusd.statemachine.alarms import AlarmStore
 from rusd.statemachine.membership import Membership
 
 UNKNOWN_MEMBER_ID: Final = 0
@@ -57,6 +58,7 @@ class CorruptionChecker:
         replica: Replica,
         keyspace: Keyspace,
         membership: Membership,
+        alarms: AlarmStore,
         role: ClusterRole,
         reads: ReadIndexBatcher,
         peers: PeerTransport,
@@ -72,6 +74,7 @@ class CorruptionChecker:
         self._replica = replica
         self._keyspace = keyspace
         self._membership = membership
+        self._alarms = alarms
         self._role = role
         self._reads = reads
         self._peers = peers
@@ -153,6 +156,8 @@ class CorruptionChecker:
             return False
         if not self._role.has_complete_copy:
             return False  # members may have different parts of the current revision
+        if (UNKNOWN_MEMBER_ID, CORRUPT) in self._alarms.active():
+            return False  # a quorum that has formed since may include a copy of the wrong member
         own = await self._local_hash(revision)
         hashes = await self._peer_hashes(own)
         if not hashes:
@@ -230,7 +235,10 @@ class CorruptionChecker:
         # Another compaction may be applied before this task resumes.
         while keyspace.physically_compacted_revision != keyspace.compacted_revision:
             await self._wait_for_compactor()
-        return await run_steps(hash_history(keyspace, revision))
+        history = await run_steps(hash_history(keyspace, revision))
+        # Lists return the second copy of a small value, which is not in the history.
+        keys = await run_steps(hash_keys(keyspace, history.revision))
+        return history._replace(hash=history.hash ^ keys.hash)
 
     async def _wait_for_compactor(self) -> None:
         swept: asyncio.Future[None] = asyncio.get_running_loop().create_future()

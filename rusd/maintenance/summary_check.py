@@ -3,10 +3,14 @@
 Each member judges only itself. If a quorum of voters agrees on another summary for the same applied
 index, the member stops as it does for any corruption, and is replaced. Any other difference is only
 reported. The check adds nothing to the log, and an idle cluster that agrees sends nothing.
+
+A copy is no witness: a member that has installed a snapshot shares its sender's faults, so it is no
+part of that quorum until every voter has agreed with it once.
 """
 
 import asyncio
 from collections.abc import Iterator, Mapping
+from concurrent.futures import Executor
 from pathlib import Path
 from typing import Final
 
@@ -17,22 +21,26 @@ from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
 from rusd.mvcc.store.errors import CorruptBackendError
 from rusd.node.linearizable_read import UNCONFIRMED_READ_ERRORS, ReadIndexBatcher
 from rusd.node.replica import Replica
+from rusd.node.snapshot.staging import UNCONFIRMED_FILE
 from rusd.pb import peer_pb2 as pb
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import PeerMethod, decode_position, encode_position
 from rusd.peers.transport import PeerTransport
 from rusd.raft.history import Relation
+from rusd.runtime.files import exists
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import PeriodicTask
 from rusd.statemachine.apply import SUMMARY_FIELDS, Applier, StateSummary
+from rusd.storage.engine import Engine
 from rusd.storage.quarantine import mark_corrupt
 
 _INTERVAL_S: Final = 1.0
 _PEER_TIMEOUT_S: Final = 3.0
 """A voter that takes longer is left out of one comparison, so that it does not delay the others."""
 _ADVICE: Final = (
-    "A member that a quorum contradicts stops automatically. Otherwise start all voters, or "
-    "choose the data to keep: see docs/operations/corruption.md"
+    "A member that a quorum contradicts stops automatically. Otherwise lagging members wait until "
+    "you choose the data to keep. First save a snapshot of each member: "
+    "see docs/operations/corruption.md"
 )
 
 
@@ -45,6 +53,8 @@ class SummaryChecker:
         applier: Applier,
         reads: ReadIndexBatcher,
         peers: PeerTransport,
+        engine: Engine,
+        threads: Executor,
         data_dir: Path,
         log: Logger,
     ) -> None:
@@ -53,6 +63,9 @@ class SummaryChecker:
         self._membership = applier.membership
         self._reads = reads
         self._peers = peers
+        self._engine = engine
+        self._threads = threads
+        self._is_copy = exists(engine.path / UNCONFIRMED_FILE)
         self._data_dir = data_dir
         self._log = log
         self._periodic = PeriodicTask(_INTERVAL_S, self.compare, run_at_start=True)
@@ -70,6 +83,19 @@ class SummaryChecker:
         """Stops it, and cancels one that is in progress."""
         self._periodic.stop()
 
+    def record_snapshot(self) -> None:
+        """Records that this member has installed another member's snapshot."""
+        self._is_copy = True
+
+    def is_disputed(self) -> bool:
+        """Returns whether a connected voter has other data. A snapshot could then replace the right
+        data with the wrong. A voter that has stopped must not keep the others from catching up.
+        """
+        voters = tuple(self.mismatches)  # a snapshot's thread also calls this
+        if voters and self._membership.is_removed:
+            return True  # they have disconnected because their data was chosen
+        return any(self._peers.active_since(each) is not None for each in voters)
+
     def findings(self) -> Iterator[Finding]:
         """Yields a `rusd doctor` finding for each voter that differs from this member."""
         for mismatch in self.mismatches.values():
@@ -81,22 +107,32 @@ class SummaryChecker:
         own = self._summary_at(index)
         if own is None or own == self._confirmed:
             return
+        database = self._engine.path
         local_id = self._membership.local_id
         voters = {each.ID for each in self._membership.voters}
         others = sorted(voters - {local_id})
         commit = encode_position(self._replica.raw.commit_position())
         request = pb.SummaryRequest(applied_index=index, commit=commit).SerializeToString()
         responses = await asyncio.gather(*[self._request(each, request) for each in others])
-        summaries = {each: found for each, found in zip(others, responses, strict=True) if found}
+        if self._engine.path != database:
+            return  # a snapshot has replaced the data that was compared
+        by_voter = dict(zip(others, responses, strict=True))
+        summaries = {each: tuple(found.values) for each, found in by_voter.items() if found.values}
         summaries[local_id] = own
         shared_fields = min(map(len, summaries.values()))
         summaries = {each: found[:shared_fields] for each, found in summaries.items()}
         self._record_mismatches(summaries, others)
         learners = {local_id} - voters
-        if local_id in find_corrupt_members(summaries, len(others) + 1, learners):
+        copies = {each for each, found in by_voter.items() if found.is_copy}
+        witnesses = {each: found for each, found in summaries.items() if each not in copies}
+        if local_id in find_corrupt_members(witnesses, len(others) + 1, learners):
             self._stop_member()
-        elif all(responses) and not self.mismatches:
+        elif voters <= summaries.keys() and not self.mismatches:
             self._confirmed = own
+            if self._is_copy:
+                self._is_copy = False
+                # If this fails, the next start only has to confirm the data again.
+                self._threads.submit((database / UNCONFIRMED_FILE).unlink)
 
     def _summary_at(self, index: int) -> StateSummary | None:
         applied = self._applier.keyspace.consistent_index
@@ -105,13 +141,13 @@ class SummaryChecker:
             return self._applier.summary()
         return self._applier.summary_after(index)
 
-    async def _request(self, member: int, request: bytes) -> StateSummary:
+    async def _request(self, member: int, request: bytes) -> pb.SummaryResponse:
         """Returns a member's summary, or an empty one if it has none to compare."""
         try:
             body = await self._peers.call(member, PeerMethod.SUMMARY, request, _PEER_TIMEOUT_S)
-            return tuple(pb.SummaryResponse.FromString(body).values)
+            return pb.SummaryResponse.FromString(body)
         except (PeerCallError, PeerUnreachableError, TimeoutError, DecodeError):
-            return ()
+            return pb.SummaryResponse()
 
     async def _serve_summary(self, _member: int, body: bytes) -> bytes:
         replica = self._replica
@@ -124,7 +160,7 @@ class SummaryChecker:
             raise PeerCallError(str(error) or type(error).__name__) from None
         has_same_history = replica.raw.compare_position(commit) is Relation.CONTAINS
         summary = self._summary_at(request.applied_index) if has_same_history else None
-        return pb.SummaryResponse(values=summary).SerializeToString()
+        return pb.SummaryResponse(values=summary, is_copy=self._is_copy).SerializeToString()
 
     def _record_mismatches(self, summaries: Mapping[int, StateSummary], voters: list[int]) -> None:
         own = summaries[self._membership.local_id]

@@ -234,6 +234,16 @@ _COMPATIBLE_HISTORIES: Final = (HistoryComparison.COVERS, HistoryComparison.BEHI
 def _decide_with_restored_data(
     local: LocalState, config: Config, replies: Sequence[ProbeResult], elapsed_s: float
 ) -> StartupAction:
+    if not local.summary.peers and (flag := _flag_with_other_members(local, config)):
+        return Wait(
+            f"{config.data_dir} was restored as a cluster of one, but {flag} names other members, "
+            "beside which it would serve as a separate cluster. Stop all members, move their data "
+            "directories away, and restore each with --name, --initial-cluster and "
+            "--initial-advertise-peer-urls. Or, to run this member alone, name only it in the "
+            "flags. If the other members still have the cluster's data, restore nothing: start "
+            "this one with an empty data directory; see docs/operations/backup.md",
+            needs_attention=True,
+        )
     same = [reply for reply in replies if reply.comparison is HistoryComparison.COVERS]
     if any(
         reply.is_running and not _lists_local_member_as_unstarted(local, reply) for reply in same
@@ -257,6 +267,17 @@ def _decide_with_restored_data(
         )
         or Resume()
     )
+
+
+def _flag_with_other_members(local: LocalState, config: Config) -> str:
+    """Returns the flag by which this member expects others; empty if there is none."""
+    flags = {
+        "--initial-cluster": len(config.initial_cluster) > 1,
+        "--join": must_verify_join_target(local, config),
+        "--discovery-srv": config.discovery_srv,
+        "--discovery-token": config.discovery_token,
+    }
+    return next((flag for flag, names_others in flags.items() if names_others), "")
 
 
 def _lists_local_member_as_unstarted(local: LocalState, reply: ProbeResult) -> bool:
@@ -480,6 +501,17 @@ def _wait_for_initial_members(
         )
     missing = [urls for urls in initial if urls not in {reply.urls for reply in ready}]
     names = ", ".join(",".join(urls) for urls in missing)
+    holders = [
+        each for each in replies if each.is_running and _has_listed(each) and each not in ready
+    ]
+    if missing and holders:
+        return Wait(
+            f"not starting a new cluster: {_format_peer_names(holders)} has the data of a cluster "
+            "with a member at this peer URL. To keep that data, restart this member with "
+            f"--join={holders[0].urls[0]}. To start a new, empty cluster instead, start the other "
+            f"initial members; missing: {names}",
+            needs_attention=True,
+        )
     if config.initial_cluster_bootstrap == "quorum":
         has_quorum = 2 * len(missing) < 1 + len(initial)
         return (
@@ -490,7 +522,8 @@ def _wait_for_initial_members(
     if missing:
         return Wait(
             f"waiting for every initial member {awaited_event}; missing: {names}. "
-            "With --initial-cluster-bootstrap=quorum, a quorum is enough, as in etcd"
+            "Only if no other member has data to keep: with --initial-cluster-bootstrap=quorum, a "
+            "quorum is enough, as in etcd"
         )
     # No other machine can reach the default URL, so `rusd` without flags starts at once.
     is_reachable = config.initial_advertise_peer_urls != DEFAULTS.initial_advertise_peer_urls

@@ -148,7 +148,9 @@ class SummaryRequest(_message.Message):
     def __init__(self, applied_index: _Optional[int] = ..., commit: _Optional[_Union[Position, _Mapping]] = ...) -> None: ...
 
 class SummaryResponse(_message.Message):
-    __slots__ = ("values",)
+    __slots__ = ("values", "is_copy")
     VALUES_FIELD_NUMBER: _ClassVar[int]
+    IS_COPY_FIELD_NUMBER: _ClassVar[int]
     values: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, values: _Optional[_Iterable[int]] = ...) -> None: ...
+    is_copy: bool
+    def __init__(self, values: _Optional[_Iterable[int]] = ..., is_copy: _Optional[bool] = ...) -> None: ...

@@ -38,7 +38,7 @@ from rusd.node.wal_reader import WalReader
 from rusd.peers.limits import PeerLimits
 from rusd.peers.protocol import CommittedHistory, ConnectionType
 from rusd.raft.history import EPOCH_ID_BYTES
-from rusd.raft.message import InitialState, RaftConfig
+from rusd.raft.message import InitialState, Message, RaftConfig
 from rusd.raft.raw_node import RawNode
 from rusd.runtime.log import Logger
 from rusd.runtime.memory_plan import plan_memory
@@ -141,11 +141,13 @@ class Consensus:
 
     def _create_replication(self, storage: Storage) -> None:
         corruption = storage.corruption_reporter
+        self.snapshot_vetoes: list[Callable[[], bool]] = []
+        """While one of these returns true, this member neither sends nor receives a snapshot."""
         self.snapshot_sender = SnapshotSender(
             storage.keyspace,
             storage.engine,
             partial(self.peers.open_stream, purpose=ConnectionType.SNAPSHOT),
-            lambda message: not corruption.found and self.replica.wants_snapshot(message),
+            lambda message: not corruption.found and self._wants_snapshot(message),
             self.replica.report_snapshot,
             self._log,
             environment=self._environment,
@@ -155,13 +157,17 @@ class Consensus:
             storage.keyspace,
             storage.membership,
             storage.engine,
-            self.replica.wants_snapshot,
+            self._wants_snapshot,
             self.replica.receive_snapshot,
             self._log,
             environment=self._environment,
         )
         self.raft_transport = RaftTransport(self.replica, self.peers, self.snapshot_sender)
         WalReader(self.replica, storage.wal, self._environment, self._log)
+
+    def _wants_snapshot(self, message: Message) -> bool:
+        is_vetoed = any(veto() for veto in self.snapshot_vetoes)
+        return not is_vetoed and self.replica.wants_snapshot(message)
 
     def _create_write_path(
         self, storage: Storage, limits: ProposalLimits, status_of: Callable[[Exception], Status]

@@ -184,6 +184,7 @@ class BackgroundJobs:
             consensus.replica,
             storage.keyspace,
             storage.membership,
+            storage.alarms,
             storage.role,
             consensus.read_index,
             consensus.peers,
@@ -197,6 +198,8 @@ class BackgroundJobs:
             storage.applier,
             consensus.read_index,
             consensus.peers,
+            storage.engine,
+            storage.executor,
             Path(config.data_dir),
             self._log,
         )
@@ -333,7 +336,9 @@ class BackgroundJobs:
     def _subscribe(self, storage: Storage, consensus: Consensus) -> None:
         storage.role.on_change.append(self._forget_seeding_times)
         consensus.snapshot_sender.on_corrupt.append(self.scrubber.request_urgent_pass)
+        consensus.snapshot_vetoes.append(self.summary_checker.is_disputed)
         consensus.snapshot_receiver.on_swap += [
+            lambda _: self.summary_checker.record_snapshot(),
             lambda _: self.compactor.restart(),
             lambda _: self.revision_times.reset(),
         ]

@@ -673,6 +673,79 @@ MUTATIONS: Final = {
     "forgets-a-contradiction": SourceMutation(
         "maintenance/summary_check.py", "mark_corrupt(self._data_dir, reason)", "pass", (_SUMMARY,)
     ),
+    "starts-without-a-state-row": SourceMutation(
+        "node/recovery.py",
+        "    _check_state_rows(keyspace, membership)",
+        "    pass",
+        ("tests/unit/node/test_recovery.py::test_recovery_reports_a_lost_state_row_as_corruption",),
+    ),
+    "lost-lease-is-no-corruption": SourceMutation(
+        "mvcc/store/keyspace.py",
+        "if lease not in leases:",
+        "if False:",
+        ("tests/unit/node/test_recovery.py::test_recovery_reports_a_lost_state_row_as_corruption",),
+    ),
+    "backs-up-despite-the-totals": SourceMutation(
+        "mvcc/store/consistency.py",
+        "if mismatch := ",
+        "if mismatch := False and ",
+        ("tests/unit/backup/test_export_worker.py",),
+    ),
+    "backs-up-despite-lost-events": SourceMutation(
+        "mvcc/store/consistency.py",
+        "return not balance",
+        "return True",
+        ("tests/unit/backup/test_export_worker.py",),
+    ),
+    "salvage-ignores-the-totals": SourceMutation(
+        "backup/salvage.py",
+        "self._check_totals()",
+        "pass",
+        (
+            "tests/unit/backup/test_salvage.py::test_salvage_reports_rows_that_were_lost_with_valid_checksums",
+        ),
+    ),
+    "salvage-replays-on-lost-keys": SourceMutation(
+        "backup/salvage.py",
+        " or self._differs_from_totals",
+        "",
+        (
+            "tests/unit/backup/test_salvage.py::test_salvage_reports_rows_that_were_lost_with_valid_checksums",
+        ),
+    ),
+    "archive-restore-ignores-the-counts": SourceMutation(
+        "cli/archive.py",
+        "if mismatch and not",
+        "if False and not",
+        ("tests/unit/extensions/archive/test_verify.py",),
+    ),
+    "copy-is-a-witness": SourceMutation(
+        "maintenance/summary_check.py", " if each not in copies", "", (_SUMMARY,)
+    ),
+    "restart-makes-a-copy-a-witness": SourceMutation(
+        "maintenance/summary_check.py",
+        "exists(engine.path / UNCONFIRMED_FILE)",
+        "False",
+        (_SUMMARY,),
+    ),
+    "copies-a-disputed-member": SourceMutation(
+        "server/consensus.py", "not is_vetoed and ", "", (_SUMMARY,)
+    ),
+    "copies-a-removed-member": SourceMutation(
+        "maintenance/summary_check.py", "if voters and", "if False and", (_SUMMARY,)
+    ),
+    "copy-breaks-a-tie-of-hashes": SourceMutation(
+        "maintenance/corruption_check.py",
+        "in self._alarms.active():",
+        "in ():",
+        ("tests/unit/maintenance/test_corruption_check.py",),
+    ),
+    "restored-member-serves-alone": SourceMutation(
+        "membership/decision.py", "if not local.summary.peers and", "if False and", (_DECISION,)
+    ),
+    "quorum-bootstraps-beside-its-data": SourceMutation(
+        "membership/decision.py", "if missing and holders:", "if False:", (_DECISION,)
+    ),
     "transient-error-is-corruption": SourceMutation(
         "maintenance/scrub.py",
         " and now - since >= _MIN_INTERVAL_S",

@@ -25,12 +25,19 @@ from rusd.runtime.feature_levels import release_for_level
 from rusd.statemachine.epochs import load_epochs
 from rusd.statemachine.feature_level import FeatureLevel
 from rusd.statemachine.lessor import ROW_PREFIX, Lessor
-from rusd.storage.datadir import KEYSPACE_DIR_PREFIX, set_current_database, sync_directory
+from rusd.storage.datadir import (
+    KEYSPACE_DIR_PREFIX,
+    replace_file,
+    set_current_database,
+    sync_directory,
+)
 from rusd.storage.engine import Engine, destroy_database
 from rusd.storage.format_version import upgrade_format
 from rusd.storage.verification import verify_database
 from rusd.storage.wal import Wal
 
+UNCONFIRMED_FILE: Final = "UNCONFIRMED"
+"""An empty file in the directory of a received database, until every voter has agreed with it."""
 _SYNC_INTERVAL_BYTES: Final = 4 << 20
 """A file that is being received is fsynced after every this many bytes. That limits the dirty data
 behind which a WAL fsync on the same disk can queue.
@@ -166,6 +173,7 @@ class StagingDir:
         """
         # The transfer's checksums were computed from the sender's files, corrupt or not.
         verify_database(self.directory)
+        replace_file(self.directory / UNCONFIRMED_FILE, "")
         engine = Engine(self.directory.parent, self.directory, is_small=is_small)
         try:
             self._adopt_feature_level(engine)

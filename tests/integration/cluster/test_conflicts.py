@@ -81,6 +81,20 @@ def mount_volume(member: Member) -> None:
     member.launch()
 
 
+def restore(member: Member, backup: Path, *, lists_members: bool = True) -> str:
+    """Launches a member on a restored snapshot, and returns what the restore has printed."""
+    member.close()
+    shutil.rmtree(member.data_dir)
+    flags = ["--data-dir", str(member.data_dir)]
+    if lists_members:
+        flags += ["--name", member.name, "--initial-cluster", member.initial_cluster]
+        flags += ["--initial-advertise-peer-urls", member.peer_url]
+    done = rusd("snapshot", "restore", backup, *flags)
+    assert not done.returncode, done
+    member.launch()
+    return done.stdout
+
+
 def test_volumes_that_are_mounted_late_win_and_nothing_is_quarantined(tmp_path: Path) -> None:
     with cluster_with_data(tmp_path) as cluster:
         first, second, third = cluster.members
@@ -194,6 +208,10 @@ def test_join_rejects_the_data_of_another_cluster(tmp_path: Path) -> None:
         assert len(call_member(first, rpc.MemberListRequest(), rpc.MemberListResponse).members) == 1
         other.flags = []
         assert call_member(other.start(), rpc.RangeRequest(key=JUNK.key), rpc.RangeResponse).kvs
+        other.kill()
+        other.data_dir.rename(tmp_path / "moved")
+        other.flags = [f"--join={first.client_url}", "--read-replica"]
+        assert_has_data(other.start())
 
 
 def test_join_authenticates_with_a_password(tmp_path: Path) -> None:
@@ -253,22 +271,56 @@ def test_members_restored_from_different_snapshots_do_not_form_a_cluster(tmp_pat
             call_member(first, JUNK, rpc.PutResponse)
         cluster.close()
 
-        def restore(member: Member, name: str) -> None:
-            member.close()
-            shutil.rmtree(member.data_dir)
-            flags = ["--name", member.name, "--initial-cluster", member.initial_cluster]
-            flags += ["--initial-advertise-peer-urls", member.peer_url]
-            done = rusd(
-                "snapshot", "restore", tmp_path / name, "--data-dir", member.data_dir, *flags
-            )
-            assert not done.returncode, done
-            member.launch()
-
-        restore(first, "earlier")
-        restore(second, "later")
+        restore(first, tmp_path / "earlier")
+        restore(second, tmp_path / "later")
         wait_unhealthy(first, "has other data")
         assert_not_serving(first, second)
-        restore(second, "earlier")
+        restore(second, tmp_path / "earlier")
+        wait_one_cluster(cluster)
+
+
+def test_member_restored_without_its_peers_waits_for_one_of_the_remedies(tmp_path: Path) -> None:
+    backup = tmp_path / "backup.db"
+    with cluster_with_data(tmp_path) as cluster:
+        leader, _, member = cluster.members
+        assert not rusd("snapshot", "save", backup, "--endpoints", leader.endpoint).returncode
+        restore(member, backup, lists_members=False)
+        wait_unhealthy(member, "restored as a cluster of one")
+        assert_not_serving(member)
+
+        member.kill()
+        restored = member.data_dir.rename(tmp_path / "restored")
+        member.launch()
+        wait_one_cluster(cluster)
+
+        cluster.close()
+        for each in cluster.members:
+            assert f"Members: {each.initial_cluster}" in restore(each, backup)
+        wait_one_cluster(cluster)
+
+    with closing(Member(rusd_command(), tmp_path / "alone")) as alone:
+        alone.data_dir = restored
+        assert_has_data(alone.start())
+
+
+def test_emptied_quorum_is_advised_to_join_a_survivor_that_its_flags_omit(tmp_path: Path) -> None:
+    with cluster_with_data(tmp_path) as cluster:
+        survivor, *emptied = cluster.members
+        advice = f"--join={survivor.peer_url}"
+        replaced = f"http://127.0.0.1:{free_ports(1)[0]}"
+        for member in emptied:
+            member.kill()
+            shutil.rmtree(member.data_dir)
+            member.initial_cluster = member.initial_cluster.replace(survivor.peer_url, replaced)
+        for member in emptied:
+            member.launch()
+            wait_unhealthy(member, advice)
+            member.kill()
+            member.flags = [advice]
+            member.launch()
+        wait_unhealthy(emptied[0], "rusd conflict resolve")
+        wait_unhealthy(survivor, "too many voters have lost their data")
+        assert rusd("conflict", "resolve", "--yes", "--data-dir", survivor.data_dir).returncode == 0
         wait_one_cluster(cluster)
 
 
@@ -289,3 +341,9 @@ def test_restored_snapshot_is_not_combined_with_the_old_wal(
         result = rusd("--data-dir", member.data_dir, "--wal-dir", wal)
         assert result.returncode == 1
         assert "belongs to another database" in result.stderr
+        if not wal_has_id:
+            return  # the remedy is the same
+        for path in (member.data_dir, wal):
+            path.rename(path.with_suffix(".moved"))
+        rusd("snapshot", "restore", backup, "--data-dir", member.data_dir, "--wal-dir", wal)
+        assert_has_data(member.start())

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from rusd.pb import rpc_pb2 as rpc
 from tests.support.cluster.calls import call_member
-from tests.support.members import Member, running_cluster, rusd_command, wait_for
+from tests.support.members import Member, running_cluster, running_member, rusd_command, wait_for
 
 PUT = rpc.PutRequest(key=b"k", value=b"v")
 GET = rpc.RangeRequest(key=b"k", serializable=True)
@@ -51,3 +51,15 @@ def test_members_keep_their_data_until_missing_wal_disks_are_mounted(
         cluster.start()  # the waiting processes notice the mount
         assert not list(tmp_path.glob("*/data/aside-*"))
         assert [_value(member) for member in cluster.members] == [b"v"] * 3
+
+
+def test_only_member_with_a_lost_wal_keeps_its_keys_with_the_advised_flag(tmp_path: Path) -> None:
+    with running_member(rusd_command(), tmp_path, SEPARATE_WAL) as member:
+        call_member(member, PUT, rpc.PutResponse)
+        member.stop()
+        shutil.rmtree(tmp_path / "log-disk")
+        member.launch()
+        assert member.wait_exit() == 1
+        assert "start once with --force-new-cluster" in member.log
+        member.flags = (*SEPARATE_WAL, "--force-new-cluster")
+        assert _value(member.start()) == b"v"

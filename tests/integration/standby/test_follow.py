@@ -253,6 +253,10 @@ def test_mismatch_stops_the_standby_and_blocks_promotion(
     assert "data mismatch: the key written at revision 2" in wait_phase(standby, pb.STOPPED).problem
     assert "data mismatch" in refusal(standby, pb.PromoteRequest())
     put(etcd, "still the primary")
+    if not mebibytes:
+        standby.kill()
+        standby.data_dir.rename(lab.directory / "moved")  # as advised, if the source is right
+        assert_same_history(etcd, standby.start())
 
 
 def _startup_error(member: Member) -> str:

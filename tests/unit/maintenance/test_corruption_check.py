@@ -14,7 +14,7 @@ from rusd.maintenance.corruption_check import (
     find_corrupt_members,
 )
 from rusd.mvcc.store.backend import scan
-from rusd.pb.rpc_pb2 import CORRUPT, AlarmMember, AlarmResponse, CompactionRequest
+from rusd.pb.rpc_pb2 import CORRUPT, AlarmMember, AlarmRequest, AlarmResponse, CompactionRequest
 from rusd.runtime.log import Logger
 from rusd.statemachine.alarms import CorruptError
 from rusd.statemachine.entry import RequestKind
@@ -33,11 +33,11 @@ async def fill_and_get_checkers(trio: Trio) -> list[CorruptionChecker]:
     return [member.jobs.corruption_checker for member in trio]
 
 
-def flip_stored_bit(member: TrioMember) -> None:
+def flip_stored_bit(member: TrioMember, name: str = "events") -> None:
     """Flips one bit of a member's stored data."""
-    events = member.keyspace.backend.events
-    row, value = next(iter(scan(events, b"", b"\xff" * 20)))
-    events[row] = value[:-1] + bytes([value[-1] ^ 1])
+    table = member.keyspace.backend.by_name()[name]
+    row, value = next(iter(scan(table, b"", b"\xff" * 20)))
+    table[row] = value[:-1] + bytes([value[-1] ^ 1])
 
 
 def corrupt_alarms(member: TrioMember) -> list[tuple[int, int]]:
@@ -97,6 +97,19 @@ async def test_corruption_check_names_no_member_without_a_quorum_of_equal_hashes
             lambda: all(corrupt_alarms(m) == [(UNKNOWN_MEMBER_ID, CORRUPT)] for m in trio),
             "the alarm",
         )
+        await checks[0].check_current_revision()  # member 3 may have copied the leader meanwhile
+        await trio[1].propose(RequestKind.ALARM, AlarmRequest())  # follows any new alarm
+        assert corrupt_alarms(trio[1]) == [(UNKNOWN_MEMBER_ID, CORRUPT)]
+
+
+async def test_corruption_check_covers_the_values_that_lists_return(tmp_path: Path) -> None:
+    async with running_trio(tmp_path) as trio:
+        checks = await fill_and_get_checkers(trio)
+        flip_stored_bit(trio[3], "latest")
+        with pytest.raises(HashMismatchWithPeersError):
+            await checks[2].check_before_serving()
+        flip_stored_bit(trio[3], "latest")
+        await checks[2].check_before_serving()
 
 
 async def test_compaction_hash_check_runs_once_per_compaction(tmp_path: Path) -> None:

@@ -8,10 +8,13 @@ from unittest.mock import patch
 import pytest
 
 from rusd.mvcc.store.errors import CorruptBackendError
+from rusd.node.snapshot.staging import UNCONFIRMED_FILE
 from rusd.pb import peer_pb2 as pb
 from rusd.peers.protocol import PeerMethod, encode_position
+from rusd.raft.message import Message, MessageKind, Snapshot
 from rusd.storage.quarantine import read_corruption_mark
-from tests.support.inprocess_cluster import Trio, TrioMember, running_trio
+from tests.support.inprocess_cluster import Trio, TrioMember, running_trio, stop_member
+from tests.support.inprocess_member import until
 
 DIVERGENCES: dict[str, Callable[[TrioMember], object]] = {
     "keys": lambda member: member.keyspace.state.keys.remove(b"k"),
@@ -109,3 +112,51 @@ async def test_member_with_another_history_gets_no_summary(tmp_path: Path) -> No
         commit.epoch = b"another"
         request = pb.SummaryRequest(applied_index=commit.index, commit=commit).SerializeToString()
         assert await trio[2].consensus.peers.call(1, PeerMethod.SUMMARY, request, 30) == b""
+
+
+async def test_copy_is_no_witness_until_every_voter_has_agreed_with_it(tmp_path: Path) -> None:
+    async with trio_with_a_key(tmp_path) as trio:
+        trio.isolate(3)
+        await trio[1].write(b"missed")
+        trio.heal()
+        await trio.catch_up_by_snapshot(3)
+        assert trio[3].keyspace.installed_snapshots
+        DIVERGENCES["keys"](trio[2])
+        assert await stopped_after_comparing(trio) == []
+
+        await trio.restart(3, trio[3].directory)
+        links = [(one.peers, other.id) for one in trio for other in trio if one is not other]
+        await until(lambda: all(peers.active_since(id_) for peers, id_ in links), "connections")
+        await trio.elect(1)
+        await trio.wait_until_synced()
+        assert await stopped_after_comparing(trio) == []
+
+        trio[2].keyspace.state.keys.add(b"k")
+        assert await stopped_after_comparing(trio) == []
+        await until(lambda: not (trio[3].engine.path / UNCONFIRMED_FILE).exists(), "it is recorded")
+        DIVERGENCES["keys"](trio[2])
+        assert await stopped_after_comparing(trio) == [2]
+
+
+async def test_no_snapshot_is_exchanged_until_the_differing_voter_stops(tmp_path: Path) -> None:
+    async with trio_with_a_key(tmp_path) as trio:
+        term = trio[1].raw_node.term
+        offer = Message(
+            MessageKind.SNAPSHOT, sender=1, to=2, term=term, snapshot=Snapshot(99, term)
+        )
+        sides = trio[1].consensus.snapshot_sender, trio[2].consensus.snapshot_receiver
+        assert all(each.is_wanted(offer) for each in sides)
+        trio.isolate(3)
+        await trio[1].write(b"missed")
+        assert await trio[2].read() is None
+        DIVERGENCES["keys"](trio[2])
+        assert await stopped_after_comparing(trio) == []
+        assert not any(each.is_wanted(offer) for each in sides)
+
+        await stop_member(trio.members.pop(2))
+        await until(lambda: sides[0].is_wanted(offer), "the leader notices")
+        with patch.object(trio[1].applier.membership, "removed", {1}):
+            assert not sides[0].is_wanted(offer), "its removal would also have disconnected it"
+        trio.heal()
+        await trio.catch_up_by_snapshot(3)
+        assert trio[3].keyspace.installed_snapshots

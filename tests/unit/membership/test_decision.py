@@ -101,6 +101,7 @@ QUARANTINED = LocalState(DataDirState.QUARANTINED)
 ACTIVE = LocalState(DataDirState.ACTIVE, DATA)
 SOLO = LocalState(DataDirState.ACTIVE, SOLO_DATA)
 RESTORED = LocalState(DataDirState.RESTORED, DATA)
+RESTORED_SOLO = LocalState(DataDirState.RESTORED, SOLO_DATA)
 CORRUPT = LocalState(DataDirState.CORRUPT, DATA, "bad block")
 STALE = LocalState(DataDirState.STALE, DATA)
 SUPERSEDED = LocalState(DataDirState.SUPERSEDED, DATA)
@@ -181,6 +182,13 @@ DECISION_CASES = {
         [waiting_peer(1), running_peer(2, WITHOUT_M3, cluster_id=1)],
         Bootstrap,
         [QUORUM_FLAG],
+    ),
+    "quorum flag, a running cluster lists this member": DecisionCase(
+        EMPTY,
+        [waiting_peer(1), unreachable_peer(2), running_peer(7, cluster_id=1)],
+        Wait,
+        [QUORUM_FLAG],
+        text=JOIN_UNKNOWN,
     ),
     "quarantined, all empty": DecisionCase(
         QUARANTINED, [waiting_peer(1), waiting_peer(2)], Wait, text="quarantined"
@@ -423,6 +431,16 @@ DECISION_CASES = {
     "active": DecisionCase(ACTIVE, [], Resume),
     "restored, all the same": DecisionCase(
         RESTORED, [waiting_peer(1, pb.RESTORED, COVERS), running_peer(2, NONE_STARTED)], Resume
+    ),
+    "shrunk to one": DecisionCase(SOLO, [], Resume),
+    "restored alone": DecisionCase(RESTORED_SOLO, [], Resume, [ALONE_FLAG]),
+    "restored alone, flags name others": DecisionCase(RESTORED_SOLO, [], Wait, [QUORUM_FLAG]),
+    "restored alone, --join": DecisionCase(RESTORED_SOLO, [], Wait, [ALONE_FLAG, JOIN]),
+    "restored alone, --join names itself": DecisionCase(
+        RESTORED_SOLO, [], Resume, [ALONE_FLAG, f"--join={url(3)}"]
+    ),
+    "restored alone, discovery": DecisionCase(
+        RESTORED_SOLO, [], Wait, ["--initial-cluster=", "--discovery-srv=example.com"]
     ),
     "restored, one down": DecisionCase(
         RESTORED, [waiting_peer(1, pb.RESTORED, COVERS), unreachable_peer(2)], Wait

@@ -194,8 +194,10 @@ async def test_wal_of_another_database_is_refused(
 def test_directory_with_only_quarantined_data_is_not_taken_for_a_new_one(tmp_path: Path) -> None:
     config = load([f"--data-dir={tmp_path}"], {})
     assert inspect_data_dir(config, RestartRequest(), 0).data_state is DataDirState.EMPTY
-    move_to_quarantine(tmp_path, "", 0)
+    quarantine_dir = move_to_quarantine(tmp_path, "", 0)
     assert inspect_data_dir(config, RestartRequest(), 0).data_state is DataDirState.QUARANTINED
+    quarantine_dir.rename(tmp_path / "moved")  # as advised, to start a new cluster
+    assert inspect_data_dir(config, RestartRequest(), 0).data_state is DataDirState.EMPTY
 
 
 def test_only_corruption_leads_to_a_replacement() -> None:
