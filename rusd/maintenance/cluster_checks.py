@@ -297,7 +297,8 @@ def _check_alarms(
                 # A diverged member raises this alarm too. Replacing its data is safe only if a
                 # conflict is ruled out and a quorum agrees on the good copy.
                 remedy = (
-                    "Move this member's data elsewhere and start it with an empty data directory"
+                    "Save a snapshot of each member. Then move this member's data elsewhere, and "
+                    "start it with an empty data directory"
                     if is_one_history and can_commit and alarm.memberID != UNKNOWN_MEMBER_ID
                     else _DO_NOT_DELETE_DATA_ADVICE
                 )

@@ -259,7 +259,15 @@ async def test_conversion_never_overwrites_earlier_data_of_rusd(
     with pytest.raises(OSError, match=match):
         convert_etcd_data_dir(data, str(wal), SILENT_LOGGER)
     assert file_contents(tmp_path) == before
-    if kept != "wal":
+    if kept == "wal":
+        for path in wal, data / "member":  # as advised
+            path.rename(tmp_path / f"moved-{path.name}")
+        shutil.copytree(etcdutl_data_dir / "member" / "snap", data / "member" / "snap")
+        shutil.copytree(etcdutl_data_dir / "member" / "wal", wal)
+        convert_etcd_data_dir(data, str(wal), SILENT_LOGGER)
+        async with running(data, f"--wal-dir={wal}") as member:
+            assert member.keyspace.is_live(b"k")
+    else:
         (data / "member" / "snap").rename(tmp_path / "snap")  # as advised, to keep rusd's data
         assert not is_etcd_data_dir(data)
         async with running(data, f"--wal-dir={wal}") as member:
