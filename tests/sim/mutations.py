@@ -46,7 +46,7 @@ MUTATIONS: Final[dict[str, FunctionMutation]] = {
         "False",
         "watches-across-compactions",
     ),
-    "promise-before-the-sync": FunctionMutation(
+    "ack-before-fsync": FunctionMutation(
         Replica._handle_ready,
         "self._start_write(lambda wal",
         "self._network.send(ready.messages_after_sync); self._start_write(lambda wal",
@@ -233,7 +233,7 @@ MUTATIONS: Final[dict[str, FunctionMutation]] = {
         "pass",
         "outdated-disk",
     ),
-    "rights-from-before-the-snapshot": FunctionMutation(
+    "stale-permissions-after-snapshot": FunctionMutation(
         AuthStore._set_users_and_roles,
         "self._mark_changed()",
         "pass",

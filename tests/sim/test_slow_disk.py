@@ -17,8 +17,8 @@ class SlowDiskCluster(SimulatedCluster):
 
     def _stall_disk(self, _member: SimulatedMember, seconds: float) -> None:
         members = list(self.members.values())
-        p99 = members[self.seed % len(members)]
-        super()._stall_disk(p99, min(seconds, 10.0))
+        slow_member = members[self.seed % len(members)]
+        super()._stall_disk(slow_member, min(seconds, 10.0))
 
 
 @pytest.mark.slow

@@ -57,7 +57,7 @@ MUTATIONS: Final[dict[str, FunctionMutation]] = {
     "several-changes-at-a-time": FunctionMutation(
         Leader.has_pending_conf_change, "self.last_conf_index > self.log.applied", "False"
     ),
-    "promise-before-the-sync": FunctionMutation(
+    "ack-before-fsync": FunctionMutation(
         RawNode.ready,
         "_drain(core.messages)",
         "_drain(core.messages) + _drain(core.messages_after_sync)",

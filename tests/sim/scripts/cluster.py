@@ -51,7 +51,7 @@ class ClusterScripts(SimulatedCluster):
 
     # The WAL and the proposer.
 
-    @script("promise-before-the-sync", "say-done-before-the-sync")
+    @script("ack-before-fsync", "say-done-before-the-sync")
     def power_loss_during_fsync(self) -> None:
         """An entry is durable only on the leader, and the followers continue without it."""
         leader, *followers = self._roles()
@@ -256,7 +256,7 @@ class ClusterScripts(SimulatedCluster):
         self._install_snapshot()
         self.expect(self._leased_keys(), "the lease outlives the installation")
 
-    @script("rights-from-before-the-snapshot", auth_clients=1)
+    @script("stale-permissions-after-snapshot", auth_clients=1)
     def snapshot_revokes_cached_permission(self) -> None:
         leader, follower, _ = self._roles()
         guest = AuthWorkload(self, "guest", is_scripted=True)
