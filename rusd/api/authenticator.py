@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Mapping
 from functools import partial
-from time import monotonic
 from typing import Final
 
 from google.protobuf.message import Message
@@ -129,7 +128,9 @@ class Authenticator:
         barrier: ReadBarrier,
         availability: RoleAvailability,
         requeue: Callable[[str, UnaryCall], None],
+        now: Callable[[], float],
     ) -> None:
+        self._now = now
         self.authorizer = authorizer
         self.store = store = self.authorizer.store
         self._auth_applier = auth_applier
@@ -299,7 +300,7 @@ class Authenticator:
             token = metadata.get(_AUTHORIZATION_HEADER)
             if token is None:
                 return self._identify_certificate(connection, metadata)
-        now = monotonic()
+        now = self._now()
         if now >= self._token_cache_expires_at:
             self._token_cache.clear()
             self._token_cache_expires_at = now + _TOKEN_CACHE_TTL_S

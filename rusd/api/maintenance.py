@@ -2,7 +2,6 @@
 
 import asyncio
 from functools import partial
-from time import monotonic
 from typing import Final
 
 import rusd
@@ -203,13 +202,13 @@ class MaintenanceService:
                 call, lambda done: self._compactor.call_when_finished(done, done)
             )
         result = yield from hash_history(self._keyspace, 0)
-        self.hash_durations.observe(monotonic() - call.started_at)
+        self.hash_durations.observe(self._keyspace.now() - call.started_at)
         return rpc.HashResponse(hash=result.hash)
 
     def _hash_kv(self, call: Call[rpc.HashKVRequest]) -> Steps[rpc.HashKVResponse]:
         """Hashes all keys at a revision. Compaction does not change the result."""
         result = yield from hash_keys(self._keyspace, call.request.revision)
-        self.hash_kv_durations.observe(monotonic() - call.started_at)
+        self.hash_kv_durations.observe(self._keyspace.now() - call.started_at)
         return rpc.HashKVResponse(
             hash=result.hash,
             compact_revision=result.compacted_revision,

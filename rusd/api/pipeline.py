@@ -14,7 +14,6 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from time import monotonic
 from typing import Any, Final, Generic, TypeAlias, TypeVar
 
 from google.protobuf.message import DecodeError, Message
@@ -88,13 +87,18 @@ class Call(Generic[R]):
     """One call in the pipeline, whose request has the type `R`."""
 
     def __init__(
-        self, call: UnaryCall, request: R, parse: Callable[[bytes], R], reservation: Reservation
+        self,
+        call: UnaryCall,
+        request: R,
+        parse: Callable[[bytes], R],
+        reservation: Reservation,
+        now: float,
     ) -> None:
         self.client, self.tag, self.head, self.message = call
         self.reservation = reservation
         """Its memory. Call `take` before a large allocation."""
         self.flow = reservation.flow
-        self.started_at = monotonic()
+        self.started_at = now
         self.identity = self.client.identity
         """The user, as of the last permission check."""
         self.authorize: Callable[[AuthIdentity | None, R], None] | None = None
@@ -168,7 +172,7 @@ class Pipeline:
         self.memory = memory
         self._slow_request_s = slow_request_s
         self._log = log
-        self.scheduler = Scheduler()
+        self.scheduler = Scheduler(keyspace.now)
         self.disk_slots = FairSemaphore(MAX_FETCHED_BYTES)
         self.waiting: dict[Call[Any], Task] = {}
         """The calls that have paused and are not finished."""
@@ -360,7 +364,7 @@ class Pipeline:
         return errors.INTERNAL
 
     def _log_if_slow(self, call: Call[R], *, response_bytes: int) -> None:
-        took_s = monotonic() - call.started_at
+        took_s = self.keyspace.now() - call.started_at
         if took_s > self._slow_request_s:
             # An unknown client must not fill the log with its keys.
             is_known = call.identity is not None or not self.authenticator.store.enabled
@@ -391,13 +395,15 @@ class Pipeline:
                 rejection = errors.INVALID_AUTH_TOKEN
             client.fail(tag, rejection)
             return
-        call = Call(unary, request, read.parse, self._new_reservation(unary))
+        call = Call(unary, request, read.parse, self._new_reservation(unary), self.keyspace.now())
         call.authorize = read.authorize
         self._start(call, self._serve_read(call, read))
 
     def write(self, kind: int, unary: UnaryCall, request: EstimatedWrite) -> None:
         """Proposes a valid request of a `RequestKind` whose cost depends on the stored keys."""
-        call = Call(unary, request, REQUEST_PARSERS[kind], self._new_reservation(unary))
+        call = Call(
+            unary, request, REQUEST_PARSERS[kind], self._new_reservation(unary), self.keyspace.now()
+        )
         self._start(call, self._serve_write(call, kind))
 
     def _new_reservation(self, unary: UnaryCall) -> Reservation:

@@ -32,7 +32,7 @@ from rusd.storage import datadir
 from rusd.storage.engine import Engine
 from rusd.storage.format_version import ensure_format
 from rusd.storage.restore_staging import StagedRestore, staged_restore
-from rusd.storage.wal import Wal
+from rusd.storage.wal import Wal, WalLimits
 
 
 class RevisionBump(NamedTuple):
@@ -145,7 +145,8 @@ def populate_member_dir(
     finally:
         engine.close()
     datadir.set_current_database(directory)
-    with closing(Wal(wal_dir)) as wal:
+    # The member extends the segment to its own size when it opens the WAL.
+    with closing(Wal(wal_dir, limits=WalLimits(segment_bytes=4096))) as wal:
         initialize_wal(wal)
     return metadata
 

@@ -358,6 +358,8 @@ def _open_catalog(
 ) -> Iterator["Catalog"]:
     """Opens the backup archive at `url`, and yields the catalog of its contents. Read errors,
     including those inside the `with` block, are raised as `CommandError`.
+
+    A caller of the command can pass an open `ObjectStore` as click's `obj`, which replaces `url`.
     """
     from rusd.extensions.archive.catalog import Catalog
     from rusd.extensions.archive.codec import Keyring
@@ -366,7 +368,7 @@ def _open_catalog(
 
     try:
         keyring = replace(Keyring.load(key_file), skips_authentication=not (needs_key or key_file))
-        with closing(open_store(url, retry_s)) as store:
+        with closing(click.get_current_context().obj or open_store(url, retry_s)) as store:
             catalog = Catalog(store, keyring)
             if not catalog.timelines:
                 raise CommandError(f"there is no archive at {url}")

@@ -14,6 +14,7 @@ from rusd.config.url import parse_url
 from rusd.node import errors
 from rusd.node.environment import REAL_ENVIRONMENT
 from rusd.node.leader_forward import call_leader, run_on_leader
+from rusd.node.limits import REPLICATION_LIMITS, ReplicationLimits
 from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import Member, MemberListResponse, ResponseHeader
@@ -32,9 +33,6 @@ from rusd.statemachine.membership import (
     ReadReplicaPromotionError,
     TooManyLearnersError,
 )
-
-HEALTH_INTERVAL_S: Final = 5.0
-"""Seconds for which a member must have been connected to count as healthy."""
 
 _MIN_CAUGHT_UP_FRACTION: Final = 0.9
 """Fraction of the leader's log that a learner must have replicated to be promoted."""
@@ -101,6 +99,7 @@ class MembershipChanger:
         max_learners: int,
         time: Callable[[], float] = REAL_ENVIRONMENT.time,
         random: Random = REAL_ENVIRONMENT.random,
+        limits: ReplicationLimits = REPLICATION_LIMITS,
     ) -> None:
         """Registers the PROMOTE peer RPC.
 
@@ -115,6 +114,7 @@ class MembershipChanger:
         self._timeout_s = timeout
         self._time = time
         self._random = random
+        self._limits = limits
         self._strict_reconfig_check = strict
         self._max_learners = max_learners
         # Raft accepts one configuration change at a time, and would drop a second one.
@@ -371,10 +371,10 @@ class MembershipChanger:
             raise errors.UnhealthyError
 
     def _count_connected(self, members: Iterable[Member]) -> int:
-        """Counts the members that have been connected for `HEALTH_INTERVAL_S`, including
+        """Counts the members that have been connected for `health_interval_s`, including
         this one.
         """
-        cutoff = self._loop.time() - HEALTH_INTERVAL_S
+        cutoff = self._loop.time() - self._limits.health_interval_s
         return sum(
             self._replica.id == member.ID
             or ((since := self._peers.active_since(member.ID)) is not None and since < cutoff)

@@ -15,7 +15,7 @@ from google.protobuf.message import DecodeError
 
 from rusd.config import Config
 from rusd.membership.monitor import MAX_VERIFICATION_AGE_S, DataHealth
-from rusd.membership.reconfiguration import HEALTH_INTERVAL_S, MembershipChanger
+from rusd.membership.reconfiguration import MembershipChanger
 from rusd.membership.rejoin import RETRYABLE_CHANGE_ERRORS
 from rusd.node.environment import Environment
 from rusd.node.leader_forward import call_leader
@@ -148,10 +148,11 @@ class CorruptionRepair:
         others = [voter.ID for voter in membership.voters if member != voter.ID]
         if 2 * sum(map(self._membership_changer.is_healthy, others)) <= len(others):
             return "the other voters would have no quorum"
-        if now - last > HEALTH_INTERVAL_S:
+        interval_s = self._environment.replication_limits.health_interval_s
+        if now - last > interval_s:
             since = now
         self._healthy_quorum_periods[member] = since, now
-        return "" if now - since >= HEALTH_INTERVAL_S else "waiting for the quorum to be stable"
+        return "" if now - since >= interval_s else "waiting for the quorum to be stable"
 
     async def _replace_member(self, member: int) -> str:
         self._healthy_quorum_periods.clear()

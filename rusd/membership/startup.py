@@ -50,7 +50,6 @@ from rusd.peers.transport import PeerTransport
 from rusd.raft.history import History
 from rusd.runtime.log import NULL_LOGGER, Logger
 from rusd.statemachine.epochs import EMPTY_CLUSTER_EPOCH
-from rusd.storage import quarantine
 
 _TOKEN_BYTES: Final = 16
 _REJOIN_TIMEOUT_S: Final = 30.0
@@ -400,7 +399,7 @@ class StartupProcedure:
 
     def _quarantine(self) -> None:
         config = self._config
-        path = quarantine.move_to_quarantine(
+        path = self._environment.move_to_quarantine(
             Path(config.data_dir), config.wal_dir, self._environment.time()
         )
         self._log.warn(

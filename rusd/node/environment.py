@@ -17,11 +17,16 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from rusd.client.options import Options
 from rusd.mvcc.store.backend import Backend
+from rusd.mvcc.store.limits import KEYSPACE_LIMITS, KeyspaceLimits
+from rusd.node.limits import REPLICATION_LIMITS, ReplicationLimits
 from rusd.peers.bootstrap_client import call_as_non_member
 from rusd.peers.transport import PeerTransport
 from rusd.runtime import syscalls
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.runtime.resolver import look_up_host
+from rusd.storage import quarantine
+from rusd.storage.engine import Engine
+from rusd.storage.wal import WAL_LIMITS, WalLimits
 from rusd.wire.address import join_host_port
 
 if TYPE_CHECKING:
@@ -95,7 +100,7 @@ class JoinableThread(Protocol):
 
 @dataclass(frozen=True)
 class Environment:
-    """The injectable sources of nondeterminism for one member. All times are in seconds."""
+    """One member's sources of nondeterminism, and its limits. All times are in seconds."""
 
     now: Callable[[], float] = clocks.monotonic
     """A monotonic clock."""
@@ -103,6 +108,8 @@ class Environment:
     """The monotonic clock for lease expiry. It is separate so that tests can advance it
     manually.
     """
+    watch_clock: Callable[[], float] = clocks.monotonic
+    """The monotonic clock for delivering watch events. If it runs fast, a broadcast yields."""
     time: Callable[[], float] = clocks.time
     """The wall clock, as Unix time."""
     thread_time: Callable[[], float] = clocks.thread_time
@@ -120,6 +127,11 @@ class Environment:
     """Writes to a file, given its descriptor, the data and an offset."""
     write_synced: Callable[[int, bytes, int], None] = syscalls.write_synced
     """Writes to a file like `write`, and returns once the data is durable."""
+    open_engine: Callable[..., Engine] = Engine
+    """Opens the member's database, whose file sizes differ between runs."""
+    delay_read: Callable[[], None] | None = None
+    """Blocks after each read of values, as a slow disk would. RocksDB's caches count as empty."""
+    move_to_quarantine: Callable[[Path, str, float], Path] = quarantine.move_to_quarantine
     is_backend_stalled: Callable[[Backend], bool] = Backend.is_write_stalled
     """Returns whether the next entry must wait for RocksDB's flushes or compactions."""
     disk_space: Callable[[Path], tuple[int, int]] = syscalls.disk_space
@@ -141,6 +153,9 @@ class Environment:
     """The highest feature level (comparable to etcd's cluster version) that this member
     supports.
     """
+    wal_limits: WalLimits = WAL_LIMITS
+    keyspace_limits: KeyspaceLimits = KEYSPACE_LIMITS
+    replication_limits: ReplicationLimits = REPLICATION_LIMITS
 
     def create_executor(self, threads: int, name: str) -> Executor:
         """Returns a thread pool for blocking background work that is not on the write path."""

@@ -63,7 +63,7 @@ class NotEnoughStartedError(ReconfigurationError):
 
 class UnhealthyError(ReconfigurationError):
     """A membership change is unsafe, because too few voters have been connected for the last
-    `HEALTH_INTERVAL_S` seconds.
+    `ReplicationLimits.health_interval_s`.
     """
 
 

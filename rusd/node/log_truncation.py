@@ -15,7 +15,7 @@ from functools import partial
 from typing import Final
 
 from rusd.mvcc.store.keyspace import Keyspace
-from rusd.node.recovery import CATCH_UP_ENTRY_BYTES
+from rusd.node.limits import ReplicationLimits
 from rusd.node.replica import Replica
 from rusd.raft.progress import ProgressState
 from rusd.runtime.log import Logger
@@ -24,9 +24,7 @@ from rusd.storage.engine import Engine
 from rusd.storage.wal import Wal
 
 _TRUNCATION_STEP_BYTES: Final = 1 << 20
-_TRUNCATION_STEP_ENTRIES: Final = 1000
-"""With `_TRUNCATION_STEP_BYTES`, the maximum distance between two truncation points."""
-_POINTS_IN_MEMORY: Final = 100
+"""With `truncation_step_entries`, the maximum distance between two truncation points."""
 _FLUSH_INTERVAL_BYTES: Final = 64 << 20
 
 
@@ -63,6 +61,7 @@ class LogTruncator:
         executor: Executor,
         log: Logger,
         flush_interval_entries: int,
+        limits: ReplicationLimits,
     ) -> None:
         """`is_reachable` tells whether a member is connected. The backend is flushed on `executor`,
         after every `flush_interval_entries` applied entries or `_FLUSH_INTERVAL_BYTES`.
@@ -75,6 +74,7 @@ class LogTruncator:
         self._is_reachable = is_reachable
         self._executor = executor
         self._log = log
+        self._limits = limits
         self._flush_interval_entries = flush_interval_entries
         start = _Point(keyspace.consistent_index.log_index, 0)
         self._flush_started_at = start
@@ -97,7 +97,7 @@ class LogTruncator:
         size = self._replica.applied_bytes
         last = self._points_in_memory[-1]
         if (
-            index - last.index >= _TRUNCATION_STEP_ENTRIES
+            index - last.index >= self._limits.truncation_step_entries
             or size - last.applied_bytes >= _TRUNCATION_STEP_BYTES
         ):
             self._compact_memory(_Point(index, size))
@@ -117,8 +117,8 @@ class LogTruncator:
         raw = self._replica.raw
         points = self._points_in_memory
         points.append(applied)
-        max_points = 1 if self._membership.is_single_member else _POINTS_IN_MEMORY
-        oldest_bytes = applied.applied_bytes - CATCH_UP_ENTRY_BYTES
+        max_points = 1 if self._membership.is_single_member else self._limits.points_in_memory
+        oldest_bytes = applied.applied_bytes - self._limits.catch_up_entry_bytes
         while len(points) > max_points or (
             len(points) > 1 and points[1].applied_bytes <= oldest_bytes
         ):
@@ -175,7 +175,7 @@ class LogTruncator:
         free_bytes, required_bytes = self._wal.disk_space()
         if lag_bytes > free_bytes - required_bytes:
             return "they take more than half of the spare disk space"
-        if lost_ground_bytes > max(CATCH_UP_ENTRY_BYTES, self._engine.size()):
+        if lost_ground_bytes > max(self._limits.catch_up_entry_bytes, self._engine.size()):
             return "it has fallen further behind by more than the size of a snapshot"
         return ""
 

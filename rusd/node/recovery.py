@@ -7,11 +7,13 @@ from typing import Final, NamedTuple
 
 from rusd.mvcc.store.backend import get, scan_prefix
 from rusd.mvcc.store.keyspace import Keyspace
+from rusd.mvcc.store.limits import KEYSPACE_LIMITS, KeyspaceLimits
 from rusd.mvcc.store.metadata import REVISION_ROW, ConsistentIndex
 from rusd.node.environment import REAL_ENVIRONMENT
 from rusd.node.error_reporter import InternalErrorReporter
 from rusd.node.errors import BootstrapError, CorruptDataDirError
 from rusd.node.identity import MemberIdentity, initial_membership
+from rusd.node.limits import REPLICATION_LIMITS, ReplicationLimits
 from rusd.pb.rpc_pb2 import Member
 from rusd.raft.confchange import ConfChange, apply_change
 from rusd.raft.history import EPOCH_ID_BYTES, Epoch
@@ -30,12 +32,6 @@ from rusd.storage.wal import Wal
 BOOTSTRAP_SNAPSHOT: Final = Snapshot(1, 1)
 """The log position at which a new cluster starts. No log contains entry 1, so every member that
 joins later must receive a real snapshot.
-"""
-
-
-CATCH_UP_ENTRY_BYTES: Final = 32 << 20
-"""The total size of the applied entries that stay in memory, so that a lagging follower can catch
-up without a snapshot. It covers a few seconds of heavy load.
 """
 
 
@@ -60,6 +56,8 @@ def recover(
     force_new_cluster: bool = False,
     level: int = MAX_FEATURE_LEVEL,
     random: Random = REAL_ENVIRONMENT.random,
+    keyspace_limits: KeyspaceLimits = KEYSPACE_LIMITS,
+    replication_limits: ReplicationLimits = REPLICATION_LIMITS,
 ) -> RecoveredState:
     """Loads a member's state from its backend and WAL, initializing both on the first start.
 
@@ -77,7 +75,7 @@ def recover(
         )
     state = engine.tables.state
     lessor.load(scan_prefix(state, ROW_PREFIX))
-    keyspace = Keyspace(engine.tables, lessor, now=now)
+    keyspace = Keyspace(engine.tables, lessor, now=now, limits=keyspace_limits)
     keyspace.verify_totals()
     membership = Membership.load(state)
     if membership is None:
@@ -102,7 +100,7 @@ def recover(
     applier = Applier(keyspace, lessor, membership, InternalErrorReporter(log, now).report)
     if force_new_cluster:
         _force_new_cluster(wal, applier, random.randbytes(EPOCH_ID_BYTES), log)
-    raft_state = _load_raft_state(wal, applier)
+    raft_state = _load_raft_state(wal, applier, replication_limits)
     lessor.restart_all_ttls(0)
     _log_recovery(applier, raft_state, log)
     return RecoveredState(applier, raft_state)
@@ -206,7 +204,7 @@ def _discard_wal(wal: Wal, keyspace: Keyspace, engine: Engine) -> None:
     wal.reset(index, term)
 
 
-def _load_raft_state(wal: Wal, applier: Applier) -> InitialState:
+def _load_raft_state(wal: Wal, applier: Applier, limits: ReplicationLimits) -> InitialState:
     """Builds the Raft core's initial state from the WAL and the backend."""
     term, index, requests = applier.keyspace.consistent_index
     state = wal.hard_state
@@ -229,13 +227,15 @@ def _load_raft_state(wal: Wal, applier: Applier) -> InitialState:
             load_epochs(applier.keyspace.backend.state),
         ),
         HardState(state.term, state.vote, commit),
-        tuple(_load_entries(wal, index, applier.membership.is_single_member)),
+        tuple(_load_entries(wal, index, applier.membership.is_single_member, limits)),
     )
 
 
-def _load_entries(wal: Wal, applied: int, is_single_member: bool) -> Iterable[Entry]:
+def _load_entries(
+    wal: Wal, applied: int, is_single_member: bool, limits: ReplicationLimits
+) -> Iterable[Entry]:
     """Returns the WAL's entries after the index `applied`. Unless this is the only member, up to
-    `CATCH_UP_ENTRY_BYTES` of earlier entries precede them, for lagging followers.
+    `catch_up_entry_bytes` of earlier entries precede them, for lagging followers.
     """
     entries: deque[Entry] = deque()
     earlier_bytes = 0
@@ -243,7 +243,7 @@ def _load_entries(wal: Wal, applied: int, is_single_member: bool) -> Iterable[En
         entries.append(entry)
         if entry.index <= applied:
             earlier_bytes += len(entry.data)
-            while earlier_bytes > CATCH_UP_ENTRY_BYTES:
+            while earlier_bytes > limits.catch_up_entry_bytes:
                 earlier_bytes -= len(entries.popleft().data)
     return entries
 

@@ -290,6 +290,9 @@ MAX_MESSAGE_ENTRIES: Final = 2048
 """The maximum number of entries in an APPEND. More would block both members' event loops."""
 
 
+MAX_INFLIGHT_BYTES: Final = 32 << 20
+
+
 @dataclass(frozen=True, slots=True)
 class RaftConfig:
     """The settings of a Raft core. Durations are in ticks."""
@@ -312,7 +315,7 @@ class RaftConfig:
     silence. A read replica needs this to send its clients elsewhere when it is partitioned.
     """
     max_inflight_messages: int = 8192
-    max_inflight_bytes: int = 32 << 20
+    max_inflight_bytes: int = MAX_INFLIGHT_BYTES
     """With one more entry, it must fit the transport's queue, or a slow link drops messages."""
     max_uncommitted_bytes: int = 512 << 20
     """The maximum size of the uncommitted proposals in the leader's log. Further ones are

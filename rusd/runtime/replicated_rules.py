@@ -6,20 +6,34 @@ changes. To change a rule, add a second constant with a new level in `FEATURE_MI
 `FeatureLevel.number` choose between the two.
 
 Limits that are checked before a request is proposed, or that only shape its response, are local,
-and stay with their code. These are not Final, so that the simulator can lower them even for
-compiled modules, which read them as `rules.NAME`.
+and stay with their code.
 """
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True)
+class KeyCountRules:
+    """The rules that count keys. Tests lower them, for all members of a cluster alike."""
+
+    max_small_request_keys: int = 2000
+    """A request that covers more keys runs in steps. Deleting this many takes less than 10 ms."""
+    max_unprepared_keys: int = 100
+    """In a large transaction, a delete of more keys does its slow work beforehand."""
+    staged_keys_per_step: int = 4000
+    """The tombstones that are written at once: about 2 ms of work. No block spans two steps."""
+    max_block_keys: int = 1000
+    """The most keys in one tombstone block."""
+    quota_keys_per_count: int = 4000
+    """How many existing keys one request adds to a new quota's usage: a few milliseconds."""
+
 
 # Which requests are large. Only those store their deletes as tombstone blocks.
 
-MAX_SMALL_REQUEST_KEYS = 2000
-"""A request that covers more keys runs in steps. Deleting this many takes less than 10 ms."""
 MAX_SMALL_TXN_SCANNED_BYTES = 8 << 20
 """A transaction that compares or sorts by more stored bytes runs in steps."""
 MAX_SMALL_TXN_SCANS = 16
 """So does one with more such operations, because each may also read the transaction's own puts."""
-MAX_UNPREPARED_KEYS = 100
-"""In a large transaction, a delete of more keys does its slow work beforehand."""
 
 # A transaction beyond this limit is rejected.
 
@@ -30,10 +44,6 @@ values are part of their log entry, whose size is limited.
 
 # A bulk delete that is replayed after a crash must overwrite exactly the blocks that it had staged.
 
-STAGED_KEYS_PER_STEP = 4000
-"""The tombstones that are written at once: about 2 ms of work. No block spans two steps."""
-MAX_BLOCK_KEYS = 1000
-"""The most keys in one tombstone block."""
 MAX_BLOCK_KEY_BYTES = 1 << 20
 """Approximate limit on the total size of the keys in one tombstone block."""
 
@@ -42,8 +52,6 @@ MAX_BLOCK_KEY_BYTES = 1 << 20
 MAX_QUOTAS = 256
 """Bounds the number of metric series, and the size of a list of the quotas."""
 MAX_QUOTA_PREFIX_BYTES = 256
-QUOTA_KEYS_PER_COUNT = 4000
-"""How many existing keys one request adds to a new quota's usage: a few milliseconds."""
 KEY_DELIMITER = b"/"
 """Ends a child of a quota's prefix, and each level of `RESERVE_SHARE_DEPTH`."""
 

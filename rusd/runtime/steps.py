@@ -113,7 +113,8 @@ class Scheduler:
     connections of each user. A task that is alone takes one step per iteration.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, now: Callable[[], float] = monotonic) -> None:
+        self._now = now
         self._loop = asyncio.get_running_loop()
         self._ready: FairQueue[tuple[Flow, Callable[[], None]]] = FairQueue()
         self._share: LoopShare | None = None
@@ -124,7 +125,7 @@ class Scheduler:
         """Returns whether the current task may do a step of work without yielding first."""
         if self._is_running:
             return True
-        return not len(self._ready) and not self._current_share().is_over(monotonic())
+        return not len(self._ready) and not self._current_share().is_over(self._now())
 
     def create_task(self, flow: Flow, steps: Steps[None]) -> "Task":
         """Returns a task, not yet started, whose steps are charged to `flow`.
@@ -140,7 +141,7 @@ class Scheduler:
 
     def _current_share(self) -> LoopShare:
         if self._share is None:
-            self._share = LoopShare(monotonic())
+            self._share = LoopShare(self._now())
             self._loop.call_soon(self._run)
         return self._share
 
@@ -149,13 +150,13 @@ class Scheduler:
         if not len(self._ready):
             return
         share = self._current_share()
-        timer = StepTimer(monotonic())
+        timer = StepTimer(self._now())
         self._is_running = True
         try:
             for _ in range(len(self._ready)):
                 flow, resume = self._ready.pop()
                 resume()
-                self._ready.charge(flow, timer.lap(monotonic()))
+                self._ready.charge(flow, timer.lap(self._now()))
                 if share.is_over(timer.now):
                     break
         finally:

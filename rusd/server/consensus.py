@@ -110,6 +110,7 @@ class Consensus:
             may_lose_entries=config.unsafe_no_fsync,
             forgets_silent_leader=storage.membership.is_read_replica,
             random_ticks=self._environment.random.randrange,
+            max_inflight_bytes=self._environment.replication_limits.max_inflight_bytes,
         )
         persisted = replace(persisted, divergence=quarantine.read_divergence(Path(config.data_dir)))
         self.raw_node = RawNode(raft_config, persisted)
@@ -239,6 +240,7 @@ class Consensus:
             config.max_learners,
             self._environment.time,
             self._environment.random,
+            self._environment.replication_limits,
         )
 
     def _create_lease_handlers(self, config: Config, storage: Storage, timeout_s: float) -> None:

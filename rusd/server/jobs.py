@@ -113,6 +113,7 @@ class BackgroundJobs:
             storage.executor,
             self._log,
             config.snapshot_count,
+            self._environment.replication_limits,
         )
         self.flusher = PeriodicFlusher(
             storage.engine, storage.keyspace, storage.executor, self._environment, self._log

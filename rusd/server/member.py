@@ -51,7 +51,7 @@ from rusd.server.storage import Storage
 from rusd.statemachine.lessor import Lessor
 from rusd.storage import quarantine
 from rusd.storage.datadir import lock_directory, replace_file, restrict_permissions
-from rusd.storage.engine import SMALL_DATABASE_BYTES, Engine
+from rusd.storage.engine import SMALL_DATABASE_BYTES
 from rusd.storage.format_version import ensure_format, set_format
 from rusd.storage.restore_staging import reject_interrupted_restore
 from rusd.storage.wal import Wal
@@ -133,14 +133,21 @@ class Member:
                 quarantine.clear_divergence(data_dir)
             if identity is not None and identity.is_joining:
                 set_format(data_dir, 1)  # until a snapshot tells the cluster's feature level
-            engine = Engine(
+            engine = environment.open_engine(
                 data_dir / "member", is_small=0 < config.quota_backend_bytes < SMALL_DATABASE_BYTES
             )
             opened.callback(engine.close)
             write_wal = environment.write if config.unsafe_no_fsync else environment.write_synced
             remover = environment.create_executor(1, "log-remover")
             wal_dir = resolve_wal_directory(data_dir, config.wal_dir)
-            wal = Wal(wal_dir, write_wal, remover, environment.disk_space)
+            wal = Wal(
+                wal_dir,
+                write_wal,
+                remover,
+                environment.disk_space,
+                environment.wal_limits,
+                environment.now,
+            )
             opened.callback(wal.close)
             if not config.force_new_cluster:
                 forced_marker.unlink(missing_ok=True)
@@ -160,6 +167,8 @@ class Member:
                 force_new_cluster=force,
                 level=environment.max_feature_level,
                 random=environment.random,
+                keyspace_limits=environment.keyspace_limits,
+                replication_limits=environment.replication_limits,
             )
             if identity is None:
                 record_restart(data_dir, resolution)

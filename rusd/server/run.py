@@ -24,7 +24,7 @@ from rusd.maintenance.corruption_check import HashMismatchWithPeersError
 from rusd.membership.local import RestartRequest, restart_request_for
 from rusd.membership.promotion import wait_for_own_promotion
 from rusd.membership.startup import StartupHooks
-from rusd.node.environment import configure_grpc
+from rusd.node.environment import REAL_ENVIRONMENT, Environment, configure_grpc
 from rusd.node.error_reporter import advice_fields, is_corruption
 from rusd.node.errors import BootstrapError, CorruptDataDirError, DivergedError
 from rusd.runtime.fd_limit import raise_limit
@@ -55,6 +55,7 @@ def run(
     config: Config,
     extension_types: Sequence[type[Extension]] = (),
     on_ready: Callable[[], None] = lambda: None,
+    environment: Environment = REAL_ENVIRONMENT,
 ) -> int:
     """Runs a member until SIGTERM, SIGINT or a fatal error, and returns the exit code.
 
@@ -74,7 +75,7 @@ def run(
             outcome: int | RestartRequest = RestartRequest()
             while isinstance(outcome, RestartRequest):
                 _adopt_etcd_data(config, log)
-                outcome = _run_once(config, log, extension_types, on_ready, outcome)
+                outcome = _run_once(config, log, extension_types, on_ready, outcome, environment)
                 # The database closes only when the last reference to it is freed.
                 if isinstance(outcome, RestartRequest):
                     gc.unfreeze()
@@ -118,13 +119,14 @@ def _run_once(
     extension_types: Sequence[type[Extension]],
     on_ready: Callable[[], None],
     restart: RestartRequest,
+    environment: Environment = REAL_ENVIRONMENT,
 ) -> int | RestartRequest:
     """Runs the member in a new event loop until it stops. Returns the exit code, or a
     `RestartRequest` if the member must be opened again, for example because its data turned out to
     be corrupt.
     """
     try:
-        return uvloop.run(_serve(config, log, extension_types, on_ready, restart))
+        return uvloop.run(_serve(config, log, extension_types, on_ready, restart, environment))
     except Exception as error:
         next_restart = restart_request_for(error, None)
         if next_restart is None or (
@@ -162,6 +164,7 @@ async def _serve(
     extension_types: Sequence[type[Extension]] = (),
     on_ready: Callable[[], None] = lambda: None,
     restart: RestartRequest | None = None,
+    environment: Environment = REAL_ENVIRONMENT,
 ) -> int | RestartRequest:
     """Opens the member, serves, and shuts it down. Returns the exit code or a restart request."""
     loop = asyncio.get_running_loop()
@@ -212,6 +215,7 @@ async def _serve(
                 shutdown_callbacks,
                 status_of,
                 tls.dialer,
+                environment=environment,
                 hooks=hooks,
                 restart=restart,
                 extensions=extensions,

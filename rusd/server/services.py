@@ -62,7 +62,9 @@ class Services:
         self._config = config
         self._log = log
         timer = LatencyRecorder() if config.metrics == "extensive" else None
-        dispatcher = BatchDispatcher((), standard_logger(log, "rusd.wire"), tracer, timer)
+        dispatcher = BatchDispatcher(
+            (), standard_logger(log, "rusd.wire"), tracer, timer, member.environment.now
+        )
         self.dispatcher = dispatcher
         self.revision_times = member.jobs.revision_times
         self.local_channel = InProcessChannel(dispatcher, {})
@@ -107,6 +109,7 @@ class Services:
             consensus.read_barrier,
             consensus.availability,
             dispatcher.requeue,
+            self._member.environment.now,
         )
         consensus.proposer.register_overflow(Reservation(dispatcher.memory, ("", "")))
         dispatcher.user_of = self.authenticator.user_of

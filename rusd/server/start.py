@@ -6,26 +6,33 @@ import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pkgutil import resolve_name
-from typing import NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 from rusd.config import Config, ConfigError, load
 from rusd.config.errors import exit_with_config_error
 from rusd.config.extensions import select_extensions
 from rusd.config.validate import check_bootstrap
 
+if TYPE_CHECKING:
+    from rusd.node.environment import Environment
 
-def start_member(args: Sequence[str], extensions: Mapping[str, str]) -> NoReturn:
+
+def start_member(
+    args: Sequence[str], extensions: Mapping[str, str], environment: "Environment | None" = None
+) -> NoReturn:
     """Runs a member with the given flags, and exits the process when it stops.
 
     `extensions` has the `module:class` of each available extension, by name.
     """
     try:
-        _validate_and_run(args, extensions)
+        _validate_and_run(args, extensions, environment)
     except ConfigError as error:
         exit_with_config_error(error)
 
 
-def _validate_and_run(args: Sequence[str], extensions: Mapping[str, str]) -> NoReturn:
+def _validate_and_run(
+    args: Sequence[str], extensions: Mapping[str, str], environment: "Environment | None"
+) -> NoReturn:
     """Validates the flags, runs the member, and exits. Raises ConfigError."""
     config = select_extensions(load(args, os.environ), extensions)
     if not config.uses_discovery and not _has_data(config):
@@ -40,13 +47,15 @@ def _validate_and_run(args: Sequence[str], extensions: Mapping[str, str]) -> NoR
     from rusd.auth.token_provider import parse_auth_token_flag
 
     parse_auth_token_flag(config.auth_token, config.auth_token_ttl)
+    from rusd.node.environment import REAL_ENVIRONMENT
     from rusd.runtime.signals import exit_process
     from rusd.server.run import run
 
     extension_types = [resolve_name(extensions[name]) for name in config.extensions]
     gc.freeze()
     gc.enable()
-    exit_process(run(config, extension_types, lambda: _print_first_steps(config)))
+    environment = environment or REAL_ENVIRONMENT
+    exit_process(run(config, extension_types, lambda: _print_first_steps(config), environment))
 
 
 def _print_first_steps(config: Config) -> None:

@@ -41,13 +41,15 @@ class Storage:
         self.archive = applier.archive
         self.authorizer = applier.authorizer
         log_administrative_changes(applier, log)
-        self.watchers = WatchHub(self.keyspace, environment.now)
+        self.watchers = WatchHub(self.keyspace, environment.watch_clock)
         self.corruption_reporter = CorruptionReporter(log, environment.now)
         self.keyspace.subscribe_to_read_errors(self.corruption_reporter.report)
         self.executor = environment.create_executor(2, "background")
         """The threads for blocking work on the data directory, such as flushes."""
         self.keyspace.disk.start(
-            environment.create_executor(READ_THREADS, "read"), environment.count_sleeps
+            environment.create_executor(READ_THREADS, "read"),
+            environment.count_sleeps,
+            environment.delay_read,
         )
 
     def check_permission(self, kind: int, identity: AuthIdentity | None, request: Any) -> None:

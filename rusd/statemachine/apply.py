@@ -47,7 +47,6 @@ from rusd.pb.rpc_pb2 import (
     TxnRequest,
 )
 from rusd.raft.message import ConfState
-from rusd.runtime import replicated_rules as rules
 from rusd.runtime.histogram import DISK_LATENCY_BUCKETS_S, Histogram
 from rusd.runtime.steps import Steps, batched
 from rusd.statemachine import apply_auth
@@ -402,7 +401,7 @@ class Applier:
             self._write_partial_entry(context.log_index, number + 1)
             yield from self._yield_if_write_stalled()
         if context.is_timed:
-            context.request_times.append(monotonic())
+            context.request_times.append(self.keyspace.now())
         if (read_error := responses.read_error) is not None:
             # Not undone: the other members did not run this read, and have applied its request.
             if _is_local_error(read_error):
@@ -442,7 +441,7 @@ class Applier:
         for request in islice(context.requests, context.applied_count, None):
             number += 1
             if context.is_timed:
-                context.request_times.append(monotonic())
+                context.request_times.append(self.keyspace.now())
             caller = request.caller
             tag = request.tag
             try:
@@ -608,7 +607,7 @@ class Applier:
         return self._delete_lease(lease, is_expiry=True)
 
     def _delete_lease(self, lease: Lease, *, is_expiry: bool) -> WriteOutcome:
-        if len(lease.keys) > rules.MAX_SMALL_REQUEST_KEYS:
+        if len(lease.keys) > self.keyspace.limits.rules.max_small_request_keys:
             return self._delete_large_lease(lease, is_expiry=is_expiry)
         if lease.keys and not self.keyspace.has_room_for(len(lease.keys)):
             return txn.in_next_batch(partial(self._delete_small_lease, lease, is_expiry=is_expiry))

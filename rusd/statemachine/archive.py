@@ -70,7 +70,9 @@ class ArchiveRows:
         self.values = {name: get(state, name) or b"" for name in _ROW_NAMES}
         keyspace.journal = None
         if self.values[SETTINGS_ROW]:
-            keyspace.journal = Journal(mark_at(state, keyspace.consistent_index.log_index))
+            keyspace.journal = Journal(
+                mark_at(state, keyspace.consistent_index.log_index), keyspace.limits
+            )
         self._notify()
 
     def apply(self, update: ArchiveUpdate) -> None:
@@ -86,7 +88,7 @@ class ArchiveRows:
             keyspace.journal = None
             keyspace.clear_journal()
         elif keyspace.journal is None:
-            keyspace.journal = Journal(None)
+            keyspace.journal = Journal(None, keyspace.limits)
         self._notify()
 
     def _notify(self) -> None:

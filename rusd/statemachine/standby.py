@@ -355,7 +355,7 @@ class StandbyState:
             if revision <= keyspace.revision:
                 continue
             events = list(group)
-            if len(batch.events) == len(events) > rules.MAX_SMALL_REQUEST_KEYS:
+            if len(batch.events) == len(events) > keyspace.limits.rules.max_small_request_keys:
                 return self._apply_large_revision(events, batch)
             if conflict := self._apply_revision(events, batch):
                 return keyspace.revision, conflict
@@ -391,7 +391,7 @@ class StandbyState:
                 body = self._apply_revision(events, batch)
                 return keyspace.revision, body
             keys.append(key)
-            if len(keys) % rules.MAX_SMALL_REQUEST_KEYS == 0:
+            if len(keys) % keyspace.limits.rules.max_small_request_keys == 0:
                 yield None
         deletion = yield from keyspace.stage_delete(keys)
         keyspace.bulk_delete(deletion)

@@ -55,7 +55,6 @@ from rusd.storage.paced_delete import remove_in_steps
 PositionalWriter = Callable[[int, bytes, int], None]
 """Writes to a file. The arguments are the file descriptor, the data and the offset."""
 
-SEGMENT_BYTES = 64 << 20  # not Final: the simulation lowers it, also where it is compiled
 _NEXT_SEGMENT_NAME: Final = "next"
 """The temporary file name of a new WAL segment, until its first write is durable."""
 # Free space that must remain after a new segment is allocated: 192 MiB, or an eighth of the disk if
@@ -88,11 +87,6 @@ _AUTO_SYNC_BYTES: Final = 64 << 20
 # many frames.
 _SMALL_FRAME_BYTES = 8 << 10
 _ZERO_FILL_EXTENT_BYTES = 64 << 10
-
-_SPAN_BYTES: Final = 256 << 10
-"""The distance between the file offsets at which `Wal.read_committed` can start."""
-_READ_BYTES: Final = 4 << 20
-"""About how much one call of `Wal.read_committed` returns."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,6 +130,20 @@ class _Span:
     end: int
 
 
+@dataclass(frozen=True, slots=True)
+class WalLimits:
+    """The sizes of a `Wal`. A WAL can be opened with other sizes than it was written with."""
+
+    segment_bytes: int = 64 << 20
+    span_bytes: int = 256 << 10
+    """The distance between the file offsets at which `Wal.read_committed` can start."""
+    read_bytes: int = 4 << 20
+    """About how much one call of `Wal.read_committed` returns."""
+
+
+WAL_LIMITS: Final = WalLimits()
+
+
 class Wal:
     """The open write-ahead log of one member. Only `read_committed` and `disk_space` are
     thread-safe.
@@ -150,6 +158,8 @@ class Wal:
         write_frame: PositionalWriter = syscalls.write_synced,
         remover: Executor | None = None,
         disk_space: Callable[[Path], tuple[int, int]] = syscalls.disk_space,
+        limits: WalLimits = WAL_LIMITS,
+        now: Callable[[], float] = monotonic,
     ) -> None:
         """Opens or creates the WAL, verifies all frames, and drops a torn tail.
 
@@ -159,6 +169,8 @@ class Wal:
                 kernel decides when the frame reaches the disk.
             remover: Deletes old segments in the background. The default is a dedicated thread.
             disk_space: Returns the free and the total bytes of a path's file system.
+            limits: The sizes of segments and reads.
+            now: A monotonic clock in seconds, for `fsync_seconds`.
 
         Raises:
             CorruptWalError: A frame is corrupt or a segment is missing.
@@ -167,6 +179,8 @@ class Wal:
         self.directory = directory
         self._write_frame = write_frame
         self._disk_space = disk_space
+        self._limits = limits
+        self._now = now
         make_directory(directory)
         self.torn_tail: TornTail | None = None
         self.hard_state = HardState()
@@ -232,7 +246,7 @@ class Wal:
         entries: list[Entry] = []
         size = 0
         for span in spans[position:]:
-            if span.first_index > last or size >= _READ_BYTES:
+            if span.first_index > last or size >= self._limits.read_bytes:
                 last = min(last, span.first_index - 1)  # any later ones were replaced
                 break
             size += span.end - span.start
@@ -247,7 +261,11 @@ class Wal:
         spans = self._spans
         while spans and spans[-1].first_index >= first_index:
             spans.pop()
-        if spans and spans[-1].segment is segment and start - spans[-1].start < _SPAN_BYTES:
+        if (
+            spans
+            and spans[-1].segment is segment
+            and start - spans[-1].start < self._limits.span_bytes
+        ):
             spans[-1].end = end
         else:
             spans.append(_Span(segment, first_index, start, end))
@@ -303,11 +321,15 @@ class Wal:
         try:
             first = self._pending_first_index or self.last_index + 1
             # A segment's name states its lowest index, so a lower index needs a new segment.
-            if self._offset + len(frame) > SEGMENT_BYTES or first < self._segments[-1].first_index:
+            if (
+                self._offset + len(frame) > self._limits.segment_bytes
+                or first < self._segments[-1].first_index
+            ):
                 self._roll_segment(first)
-            started_at = monotonic()
-            self._write_frame(self._fd, _with_zero_fill(frame, self._offset), self._offset)
-            self.fsync_seconds.observe(monotonic() - started_at)
+            started_at = self._now()
+            filled = _with_zero_fill(frame, self._offset, self._limits.segment_bytes)
+            self._write_frame(self._fd, filled, self._offset)
+            self.fsync_seconds.observe(self._now() - started_at)
         except WalDiskFullError:
             raise
         except OSError:
@@ -385,7 +407,8 @@ class Wal:
     def disk_space(self) -> tuple[int, int]:
         """Returns the disk's free bytes, and how many must be free for a new segment."""
         free, disk_size = self._disk_space(self.directory)
-        return free, SEGMENT_BYTES + min(_RESERVED_BYTES, disk_size // _RESERVED_DISK_DIVISOR)
+        reserved = min(_RESERVED_BYTES, disk_size // _RESERVED_DISK_DIVISOR)
+        return free, self._limits.segment_bytes + reserved
 
     @property
     def segment_count(self) -> int:
@@ -458,7 +481,7 @@ class Wal:
         temporary = self.directory / _NEXT_SEGMENT_NAME
         descriptor = os.open(temporary, os.O_CREAT | os.O_TRUNC | os.O_WRONLY, 0o600)
         try:
-            syscalls.allocate(descriptor, SEGMENT_BYTES)
+            syscalls.allocate(descriptor, self._limits.segment_bytes)
         except OSError as error:
             os.close(descriptor)
             temporary.unlink()
@@ -490,7 +513,7 @@ class Wal:
         self._fd = os.open(self._segments[-1].path, os.O_WRONLY)
         # Any data after the last valid frame is a torn frame. Replace it with zeros.
         os.ftruncate(self._fd, self._offset)
-        syscalls.allocate(self._fd, SEGMENT_BYTES)
+        syscalls.allocate(self._fd, self._limits.segment_bytes)
         if self._offset:
             syscalls.sync(self._fd)
         else:
@@ -684,7 +707,7 @@ def _encode_frame(records: list[bytes]) -> bytes:
     return _FRAME_HEADER.pack(_MAGIC, zlib.crc32(body, crc), len(body), crc) + body
 
 
-def _with_zero_fill(frame: bytes, offset: int) -> bytes:
+def _with_zero_fill(frame: bytes, offset: int, segment_bytes: int) -> bytes:
     """Returns the bytes to write for `frame` at `offset`. A small frame that reaches a new 64 KiB
     extent is padded with zeros to the extent's end, which makes the following fsyncs faster.
     """
@@ -694,7 +717,7 @@ def _with_zero_fill(frame: bytes, offset: int) -> bytes:
         or (offset - 1) // _ZERO_FILL_EXTENT_BYTES == (end - 1) // _ZERO_FILL_EXTENT_BYTES
     ):
         return frame
-    return frame + bytes(min(-end % _ZERO_FILL_EXTENT_BYTES, max(0, SEGMENT_BYTES - end)))
+    return frame + bytes(min(-end % _ZERO_FILL_EXTENT_BYTES, max(0, segment_bytes - end)))
 
 
 def _hard_state_record(state: HardState) -> tuple[bytes, bytes]:

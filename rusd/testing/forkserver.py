@@ -23,17 +23,28 @@ import tempfile
 import threading
 import time
 import traceback
+from collections.abc import Callable
 from contextlib import suppress
 from pkgutil import resolve_name
-from typing import Final
+from typing import Final, NoReturn
 
 LOG_FILE_NAME: Final = "log"
 """The name of the log file in a member's directory."""
 _PR_SET_PDEATHSIG: Final = 1  # <linux/prctl.h>
 _PARENT_POLL_INTERVAL_S: Final = 0.3
 
+Command = Callable[[list[str]], NoReturn]
+"""What a forked process runs, given its arguments."""
 
-def main(client_pid: int) -> None:
+
+def _run_member(arguments: list[str]) -> NoReturn:
+    from rusd.extensions import EXTENSIONS
+    from rusd.server.start import start_member
+
+    start_member(arguments, EXTENSIONS)
+
+
+def main(client_pid: int, command: Command = _run_member) -> None:
     """Runs the fork server: imports rusd, and forks members on request from the parent process
     `client_pid`. On exit, it kills all members and removes their directories.
     """
@@ -52,7 +63,7 @@ def main(client_pid: int) -> None:
     members: set[int] = set()
     try:
         with suppress(BrokenPipeError):  # the client exited before it read a response
-            _serve(client_pid, directories, members)
+            _serve(client_pid, command, directories, members)
     finally:
         for pid in members:
             os.kill(pid, signal.SIGKILL)  # not reaped yet, so no other process has this pid
@@ -61,7 +72,7 @@ def main(client_pid: int) -> None:
             shutil.rmtree(directory, ignore_errors=True)
 
 
-def _serve(client_pid: int, directories: list[str], members: set[int]) -> None:
+def _serve(client_pid: int, command: Command, directories: list[str], members: set[int]) -> None:
     """Handles the fork server's requests from stdin, until the test process `client_pid` exits or
     closes the pipe. It records created `directories` and unreaped `members` for cleanup.
     """
@@ -83,7 +94,7 @@ def _serve(client_pid: int, directories: list[str], members: set[int]) -> None:
                 directories.append(directory := tempfile.mkdtemp(prefix="rusd-testing-"))
                 _respond([directory])
             elif name == "start":
-                members.add(pid := _fork_member(*arguments))
+                members.add(pid := _fork_member(command, *arguments))
                 _respond([pid])
             else:
                 (pid,) = arguments
@@ -97,7 +108,9 @@ def _respond(values: list[object]) -> None:
     os.write(1, json.dumps(values).encode() + b"\n")
 
 
-def _fork_member(arguments: list[str], directory: str, notify_address: str) -> int:
+def _fork_member(
+    command: Command, arguments: list[str], directory: str, notify_address: str
+) -> int:
     """Forks a member, and returns its process ID."""
     server_pid = os.getpid()
     pid = os.fork()
@@ -107,7 +120,7 @@ def _fork_member(arguments: list[str], directory: str, notify_address: str) -> i
     try:
         exit_with_parent(server_pid)
         _set_up_child(directory, notify_address)
-        code = _run_rusd(arguments)
+        code = _run_rusd(command, arguments)
     finally:
         os._exit(code)
 
@@ -142,14 +155,11 @@ def _set_up_child(directory: str, notify_address: str) -> None:
     os.environ["NOTIFY_SOCKET"] = notify_address
 
 
-def _run_rusd(arguments: list[str]) -> int:
+def _run_rusd(command: Command, arguments: list[str]) -> int:
     """Runs a member with these flags, and returns its exit code."""
-    from rusd.extensions import EXTENSIONS
-    from rusd.server.start import start_member
-
     sys.argv = sys.orig_argv = ["rusd", *arguments]
     try:
-        start_member(arguments, EXTENSIONS)
+        command(arguments)
     except SystemExit as end:
         return end.code if isinstance(end.code, int) else 1
     except BaseException:

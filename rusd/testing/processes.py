@@ -13,7 +13,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -193,12 +193,18 @@ class ForkServer:
     test members on request so that they start quickly.
     """
 
-    def __init__(self) -> None:
-        """Starts the fork server, which loads rusd while the caller continues."""
+    def __init__(
+        self, program: str = _FORK_SERVER_PROGRAM, variables: Mapping[str, str] | None = None
+    ) -> None:
+        """Starts the fork server, which loads rusd while the caller continues.
+
+        `program` calls `forkserver.main({})`. `variables` replaces the process environment.
+        """
         self.client_pid = os.getpid()
         self._lock = threading.Lock()
         self._process = subprocess.Popen(
-            [sys.executable, "-P", "-c", _FORK_SERVER_PROGRAM.format(self.client_pid)],
+            [sys.executable, "-P", "-c", program.format(self.client_pid)],
+            env=variables,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             start_new_session=True,  # Ctrl-C must reach only the tests, which stop their members
@@ -243,11 +249,11 @@ _current_fork_server: ForkServer | None = None
 _start_lock = threading.Lock()
 
 
-def fork_server() -> ForkServer:
+def fork_server(start: Callable[[], ForkServer] = ForkServer) -> ForkServer:
     """Returns this process's fork server, starting it on the first call."""
     global _current_fork_server
     with _start_lock:
         # After a fork without exec, the existing server belongs to the parent process.
         if _current_fork_server is None or _current_fork_server.client_pid != os.getpid():
-            _current_fork_server = ForkServer()
+            _current_fork_server = start()
         return _current_fork_server

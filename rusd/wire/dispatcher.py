@@ -80,7 +80,9 @@ class BatchDispatcher:
         log: logging.Logger,
         tracer: CallTracer | None = None,
         latency: LatencyRecorder | None = None,
+        now: Callable[[], float] = monotonic,
     ) -> None:
+        self._now = now
         self._log = log
         self._loop = asyncio.get_running_loop()
         self._queues: list[_MethodQueue] = []
@@ -88,15 +90,15 @@ class BatchDispatcher:
         """The fully received unary calls that are waiting to be dispatched, by gRPC method path.
         Each `Router` keeps references to these lists, so they must only be changed in place.
         """
-        self.frame_scheduler = RoundRobinScheduler(self.wake)
+        self.frame_scheduler = RoundRobinScheduler(self.wake, now)
         """Shares event loop time, round-robin, among connections that have unparsed HTTP/2
         frames.
         """
-        self.message_scheduler = RoundRobinScheduler(self.wake)
+        self.message_scheduler = RoundRobinScheduler(self.wake, now)
         """Shares event loop time, round-robin, among connections and requests whose stream messages
         have yet to be passed to their services.
         """
-        self.refusals = Refusals(log)
+        self.refusals = Refusals(log, now)
         self.memory = MemoryBudget(plan_memory().max_share_bytes, self.refusals)
         self.stats = CallStats(self.refusals)
         self._encoded_paths: dict[str, bytes] = {}
@@ -222,7 +224,7 @@ class BatchDispatcher:
         for index, batch in enumerate(self._queues):
             if not batch.calls:
                 continue
-            now = monotonic()
+            now = self._now()
             if share is None:
                 share = LoopShare(now)
             elif share.is_over(now):
@@ -234,7 +236,7 @@ class BatchDispatcher:
             del batch.calls[: batch.max_batch_size]
             self._dispatch_batch(batch.method, calls)
             if len(calls) >= _MIN_BATCH_SIZE_LIMIT:
-                calls_per_slice = int(len(calls) * ITERATION_BUDGET_S / (monotonic() - now + 1e-6))
+                calls_per_slice = int(len(calls) * ITERATION_BUDGET_S / (self._now() - now + 1e-6))
                 batch.max_batch_size = max(
                     _MIN_BATCH_SIZE_LIMIT, min(calls_per_slice, 2 * batch.max_batch_size)
                 )

@@ -1,6 +1,7 @@
 """Counts and logs the work that a member rejects because of a limit that etcd does not have."""
 
 import logging
+from collections.abc import Callable
 from enum import Enum
 from time import monotonic
 from typing import Final
@@ -22,7 +23,8 @@ class Limit(Enum):
 class Refusals:
     """Counts every refusal, and logs at most one per limit and second."""
 
-    def __init__(self, log: logging.Logger) -> None:
+    def __init__(self, log: logging.Logger, now: Callable[[], float] = monotonic) -> None:
+        self._now = now
         self._log = log
         self.counts = dict.fromkeys(Limit, 0)
         self._next_log_at = dict.fromkeys(Limit, 0.0)
@@ -32,7 +34,7 @@ class Refusals:
         rejected or closed.
         """
         self.counts[limit] += 1
-        now = monotonic()
+        now = self._now()
         if now >= self._next_log_at[limit]:
             self._next_log_at[limit] = now + _LOG_INTERVAL_S
             fields = {

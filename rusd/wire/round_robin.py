@@ -28,11 +28,12 @@ class RoundRobinScheduler:
     the items of each user, weighted by the time that their steps take.
     """
 
-    def __init__(self, wake: Callable[[], None]) -> None:
+    def __init__(self, wake: Callable[[], None], now: Callable[[], float] = monotonic) -> None:
         """Creates an empty scheduler. It calls `wake` to request that `run` be called in this event
         loop iteration or the next.
         """
         self._wake = wake
+        self._now = now
         self._share: LoopShare | None = None
         """The time in which new work runs immediately; None if none has arrived since `run`."""
         self._is_exhausted = False
@@ -49,8 +50,8 @@ class RoundRobinScheduler:
         if self._is_exhausted:
             return False
         if self._share is not None:
-            return not self._share.is_over(monotonic())
-        self._share = LoopShare(monotonic())
+            return not self._share.is_over(self._now())
+        self._share = LoopShare(self._now())
         self._wake()
         return True
 
@@ -83,9 +84,9 @@ class RoundRobinScheduler:
         self._backlog_slices += 1
         try:
             if self._backlog_slices <= _MAX_BURST_SLICES:
-                self._run_in_turn(LoopShare(monotonic()))
+                self._run_in_turn(LoopShare(self._now()))
             else:
-                self._run_fairly(LoopShare(monotonic()))
+                self._run_fairly(LoopShare(self._now()))
         finally:
             if not self._items:
                 self._fair_queue = None
@@ -101,7 +102,7 @@ class RoundRobinScheduler:
             arguments = self._items.pop(item)
             if item.run_step():
                 self._items[item] = arguments
-            if share.is_over(monotonic()):
+            if share.is_over(self._now()):
                 return
 
     def _run_fairly(self, share: LoopShare) -> None:
@@ -110,12 +111,12 @@ class RoundRobinScheduler:
             queue = self._fair_queue = FairQueue()
             for item in self._items:
                 self._push(queue, item)
-        timer = StepTimer(monotonic())
+        timer = StepTimer(self._now())
         while self._items:
             item = queue.pop()
             user, _ = self._items.pop(item)
             has_more = item.run_step()
-            queue.charge((user, id(item)), timer.lap(monotonic()))
+            queue.charge((user, id(item)), timer.lap(self._now()))
             if has_more:
                 self.enqueue(item, user)
             if share.is_over(timer.now):

@@ -13,9 +13,8 @@ from dataclasses import dataclass
 from itertools import chain, zip_longest
 from pathlib import Path
 from typing import Final
-from unittest.mock import patch
 
-from rusd.testing.processes import fork_server
+from rusd.testing.processes import ForkServer, fork_server
 from tests.faults.disk import FAULTS, Call, FaultyDisk, build_interposer
 from tests.faults.scenarios import SCENARIOS, Scenario
 from tests.faults.testbed import Testbed, ViolationError
@@ -65,11 +64,10 @@ def explore(name: str, selection: Selection) -> Report:
         library = build_interposer(Path(stack.enter_context(tempfile.TemporaryDirectory())))
         home = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm"))).resolve()
         disk = FaultyDisk(home, library)
-        with (
-            patch.dict(os.environ, disk.environment, PYTHONPATH=str(Path(__file__).parents[2])),
-            patch("rusd.testing.processes._FORK_SERVER_PROGRAM", _FORK_SERVER_PROGRAM),
-        ):
-            fork_server()
+        # The checkout comes last, because PYTHONPATH may select the compiled build.
+        paths = filter(None, (os.environ.get("PYTHONPATH"), str(Path(__file__).parents[2])))
+        variables = {**os.environ, **disk.environment, "PYTHONPATH": os.pathsep.join(paths)}
+        fork_server(lambda: ForkServer(_FORK_SERVER_PROGRAM, variables))
         bed = Testbed(home, disk, scenario.size, scenario.flags)
         stack.callback(bed.close)
         scenario.prepare(bed)

@@ -28,6 +28,7 @@ from rusd.runtime.log.stdlib_handler import log_loop_exceptions
 from rusd.runtime.tasks import PeriodicTask
 from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.epochs import EPOCH_PREFIX
+from rusd.storage.wal import WalLimits
 from rusd.wire.grpc import Code, Status
 from rusd.wire.inprocess import InProcessPeer, InProcessStream
 from rusd.wire.service import RequestHeaders
@@ -39,6 +40,7 @@ from tests.support.inprocess_member import (
     running,
     until,
 )
+from tests.support.limits import limits_with_rules
 from tests.support.mvcc.keyspace_harness import final_result
 from tests.support.mvcc.prefix_quota_recount import tracked_usage
 
@@ -95,6 +97,16 @@ class _DisconnectedPeers(PeerTransport):
 
     def update_members(self, *_: object) -> None:
         pass
+
+
+_ENVIRONMENT: Final = Environment(
+    create_peer_transport=_DisconnectedPeers,
+    wal_limits=WalLimits(segment_bytes=4 << 20),
+    keyspace_limits=limits_with_rules(
+        max_small_request_keys=6, staged_keys_per_step=4, max_block_keys=3
+    ),
+)
+"""Has low thresholds for large data, so that a few keys and calls reach them."""
 
 
 class _MidEntryCheckpointer:
@@ -324,7 +336,7 @@ async def fuzz_target(directory: Path) -> AsyncIterator[FuzzTarget]:
         directory / "member",
         *_MEMBER_FLAGS,
         log=log,
-        environment=Environment(create_peer_transport=_DisconnectedPeers),
+        environment=_ENVIRONMENT,
     ) as member:
         member.crash_copy(directory / _FOLLOWER)
         _MidEntryCheckpointer(member, directory / _INTERRUPTED)
@@ -350,7 +362,7 @@ async def check_replay(target: FuzzTarget, directory: Path) -> None:
             copy,
             *_MEMBER_FLAGS,
             log=log,
-            environment=Environment(create_peer_transport=_DisconnectedPeers),
+            environment=_ENVIRONMENT,
         ) as member:
             await _wait_until_idle(member)
             actual = _replicated_state(member)

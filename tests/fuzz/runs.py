@@ -2,17 +2,13 @@
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from itertools import islice
 from random import Random
 from typing import Final
-from unittest.mock import patch
 
 import uvloop
 
-from rusd.runtime import replicated_rules as rules
-from rusd.storage import wal
 from tests.fuzz.calls import CallGenerator, FuzzCall, ValuePool
 from tests.fuzz.member import FuzzFailureError, check_replay, fuzz_target
 from tests.support.compat.side_by_side import RunFailedError, shrink
@@ -80,21 +76,10 @@ def shrink_failure(failed: Sequence[FuzzStep]) -> tuple[Sequence[FuzzStep], str]
     return steps, replay_steps(steps, concurrency)
 
 
-@contextmanager
-def _small_limits() -> Iterator[None]:
-    """Lowers the thresholds for large data, so that a few keys and calls reach them."""
-    with ExitStack() as stack:
-        stack.enter_context(patch.object(wal, "SEGMENT_BYTES", 4 << 20))
-        stack.enter_context(patch.object(rules, "MAX_SMALL_REQUEST_KEYS", 6))
-        stack.enter_context(patch.object(rules, "STAGED_KEYS_PER_STEP", 4))
-        stack.enter_context(patch.object(rules, "MAX_BLOCK_KEYS", 3))
-        yield
-
-
 async def _run_steps(
     generate_steps: StepSource, concurrency: int, executed: list[FuzzStep]
 ) -> Counter[str]:
-    with _small_limits(), fresh_directory() as directory:
+    with fresh_directory() as directory:
         async with fuzz_target(directory) as member:
             steps = generate_steps(member.pool)
             while batch := list(islice(steps, concurrency)):

@@ -231,7 +231,7 @@ MUTATIONS: Final = {
     ),
     "apply-lease-depends-on-batch": SourceMutation(
         "statemachine/apply.py",
-        "if len(lease.keys) > rules.MAX_SMALL_REQUEST_KEYS:",
+        "if len(lease.keys) > self.keyspace.limits.rules.max_small_request_keys:",
         "if not self.keyspace.has_room_for(len(lease.keys)):",
         (f"{_APPLY_STEPS}::test_replay_from_any_step_writes_the_same_rows",),
     ),

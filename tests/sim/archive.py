@@ -5,13 +5,13 @@ from __future__ import annotations
 import io
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
-from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Final
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
 
-from rusd.extensions.archive import archiver, leader, retention, spool, status
 from rusd.extensions.archive.catalog import Catalog
 from rusd.extensions.archive.codec import Keyring
 from rusd.extensions.archive.errors import GapError, TargetError
+from rusd.extensions.archive.limits import ArchiveLimits
 from rusd.extensions.archive.objectstore.interface import (
     ByteReader,
     ByteWriter,
@@ -22,37 +22,34 @@ from rusd.extensions.archive.objectstore.interface import (
 )
 from rusd.extensions.archive.query_worker import ArchivedKeyRange
 from rusd.extensions.archive.restore import RecoveryTarget
-from rusd.node.leadership import policy
-from rusd.node.leadership.ranking import TransferReason
 from tests.sim.violation import require
 
 if TYPE_CHECKING:
     from tests.sim.history import KeyspaceHistory
     from tests.sim.machines import Machine, World
 
-ARCHIVE_URL: Final = "s3://simulated/archive"
+ARCHIVE_URL: Final = "file:///simulated/archive"
+"""It is validated at each start, but never accessed. Validating an S3 URL would be slow."""
 START_UNIX_TIME: Final = 1.75e9
 """The Unix time at which every simulation starts."""
 FIVE_MINUTES_S: Final = 30.0
-"""The simulated seconds that stand for five minutes under `FAST_ARCHIVE_PATCHES`."""
-_FAST_TRANSFER_RULE: Final = replace(policy._RULES[TransferReason.ARCHIVE_ERRORS], hold_s=4.0)
-FAST_ARCHIVE_PATCHES: Final[tuple[tuple[Any, str, Any], ...]] = (
-    (status, "MAX_RECOVERY_POINT_AGE_S", FIVE_MINUTES_S),
-    (leader, "_HEARTBEAT_INTERVAL_S", 6.0),
-    (leader, "_CHECK_INTERVAL_S", 3.0),
-    (leader, "_MAX_CHECK_AGE_S", 12.0),
-    (leader, "_RETENTION_INTERVAL_S", 4.0),
-    (leader, "_RETRY_INTERVAL_S", 0.5),
-    (leader, "_MIN_DIGEST_INTERVAL_S", 6.0),
-    (archiver, "_PROBE_INTERVAL_S", 6.0),
-    (archiver, "_MAX_BACKOFF_S", 2.0),
-    (policy, "_RULES", {**policy._RULES, TransferReason.ARCHIVE_ERRORS: _FAST_TRANSFER_RULE}),
-    (spool, "_MAX_BACKOFF_S", 2.0),
-    (archiver, "_NEW_TIMELINE_INTERVAL_S", 8.0),
-    (retention, "_MAX_SEGMENTS_PER_MERGE", 4),
-    (retention, "_UNMERGED_SEGMENTS", 3),
+"""The simulated seconds that stand for five minutes under `FAST_ARCHIVE_LIMITS`."""
+FAST_ARCHIVE_LIMITS: Final = ArchiveLimits(
+    max_recovery_point_age_s=FIVE_MINUTES_S,
+    max_backoff_s=2.0,
+    transfer_hold_s=4.0,
+    probe_interval_s=6.0,
+    new_timeline_interval_s=8.0,
+    heartbeat_interval_s=6.0,
+    check_interval_s=3.0,
+    max_check_age_s=12.0,
+    retention_interval_s=4.0,
+    retry_interval_s=0.5,
+    min_digest_interval_s=6.0,
+    max_segments_per_merge=4,
+    unmerged_segments=3,
 )
-"""Patches that cut the archive's intervals to about a tenth and keep merged objects small."""
+"""Limits that cut the archive's intervals to about a tenth and keep merged objects small."""
 _LATENCY_S: Final = 0.02
 _TIMEOUT_S: Final = 2.0
 
@@ -131,7 +128,9 @@ class StoreConnection:
         world = self._store.world
         self._machine.sleep(world.rng.expovariate(1 / _LATENCY_S))
         if self._machine.name in store.denied_machines:
+            world.counts["store denials"] += 1
             raise StoreError("access denied")
+        world.counts["requests during outages"] += world.now < store.down_until
         if world.now < store.down_until or world.rng.random() < store.loss_rate:
             if world.rng.random() < 0.5:
                 world.call_later(world.rng.expovariate(1 / 5), change)

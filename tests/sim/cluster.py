@@ -10,7 +10,6 @@ Other runs end on hardware that stays slow (`slowness.py`).
 from __future__ import annotations
 
 import errno
-import itertools
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass, replace
@@ -21,20 +20,16 @@ from typing import Any, Final
 from rusd.maintenance.archive_status import recovery_point_age
 from rusd.mvcc.store.backend import scan
 from rusd.mvcc.store.hashing import hash_history
-from rusd.mvcc.store.keyspace import Keyspace
-from rusd.mvcc.watch import hub, watch_events
+from rusd.mvcc.store.limits import KeyspaceLimits
 from rusd.node.after_entry import AfterEntryPhase
 from rusd.pb.kv_pb2 import KeyValue
 from rusd.pb.rpc_pb2 import CompactionRequest, MoveLeaderRequest, PutRequest
-from rusd.runtime import replicated_rules as rules
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
-from rusd.runtime.steps import ITERATION_BUDGET_S
-from rusd.server import storage
+from rusd.runtime.replicated_rules import KeyCountRules
 from rusd.server.member import Member
-from rusd.storage.engine import Engine
 from rusd.storage.format_version import ensure_format
 from rusd.wire.grpc import Status
-from tests.sim.archive import ARCHIVE_URL, FAST_ARCHIVE_PATCHES, check_archive
+from tests.sim.archive import ARCHIVE_URL, FAST_ARCHIVE_LIMITS, check_archive
 from tests.sim.attached_standby import AttachedStandby
 from tests.sim.audit_log import SimulatedAuditLog
 from tests.sim.auth_clients import AuthWorkload
@@ -42,12 +37,17 @@ from tests.sim.clients import KEYS, LEASED_KEY_PREFIX, KVWorkload, LeaseWorkload
 from tests.sim.gray_links import GRAY_FAULTS
 from tests.sim.history import KeyspaceHistory
 from tests.sim.machines import Machine
-from tests.sim.members import SimulatedMember
+from tests.sim.members import SHORT_LOG_SETTINGS, MemberSettings, SimulatedEngine, SimulatedMember
 from tests.sim.operator import SimulatedOperator
 from tests.sim.prefix_quota_clients import PrefixQuotaWorkload, check_prefix_quota_usage
 from tests.sim.runner import FEATURE_PREFIX
-from tests.sim.slowness import Slowness, SlownessCheck, slow_open_patch, slow_read_patches
-from tests.sim.testbed import ClusterTestbed, DiskImage, Patch, initial_cluster, join_flag, peer_url
+from tests.sim.slowness import (
+    Slowness,
+    SlownessCheck,
+    slow_down_backups,
+    slow_down_snapshot_opening,
+)
+from tests.sim.testbed import ClusterTestbed, DiskImage, initial_cluster, join_flag, peer_url
 from tests.sim.verdicts import VerdictJudge
 from tests.sim.violation import ViolationError, require
 from tests.support.extensions import archiver_of
@@ -70,23 +70,9 @@ _UNDIALABLE_RUN_PERIOD: Final = 4
 """In one of this many runs, the first member accepts no inbound peer connections."""
 _QUOTA_SLACK_BYTES: Final = 20_000
 """The amount by which the data may exceed the quota, before and after the NOSPACE alarm."""
-_SMALL_LIMITS: Final = (
-    (rules, "MAX_SMALL_REQUEST_KEYS", (1, 2, 3)),
-    (rules, "MAX_UNPREPARED_KEYS", (0, 1, 3)),
-    (rules, "STAGED_KEYS_PER_STEP", (2, 5)),
-    (rules, "MAX_BLOCK_KEYS", (1, 3)),
-    (hub, "_WATCHERS_PER_STEP", (1, 4, 256)),
-    (hub, "_MAX_QUEUED_BYTES", (300, 3000, 1 << 20)),
-    (watch_events, "_MAX_CHUNK_BYTES", (10, 1000)),
-    (watch_events, "_MAX_PREV_KV_BYTES", (100, 1 << 20)),
-    (watch_events, "_MAX_RECENT_EVENTS_BYTES", (500, 5000, 1 << 20)),
-    (watch_events, "_HISTORY_BATCH_REVISIONS", (16, 512)),
-)
-"""Production limits, and the values from which a seed draws them. With these, a few keys take the
-paths of bulk deletes, queued broadcasts and catching up from the backend.
-"""
 
-_EXPECTED_ERROR_PREFIXES: Final = ("the WAL's disk is full",)
+_DISK_FULL_MESSAGE: Final = "the WAL's disk is full"
+_EXPECTED_ERROR_PREFIXES: Final = (_DISK_FULL_MESSAGE,)
 """The prefixes of the error messages that a member may log."""
 _DIVERGED_MESSAGE: Final = "member has diverged from the cluster"
 """A fragment of the errors that a member with outdated data and its leader log."""
@@ -139,7 +125,7 @@ class Schedule:
     has_prefix_quotas: bool
     """Whether a client changes prefix quotas, and writes against them."""
     has_small_limits: bool
-    """Whether to shrink limits so that little data reaches rare code paths (`_SMALL_LIMITS`)."""
+    """Whether to shrink limits so that little data reaches rare code paths."""
     fault_interval_s: float
     """The mean interval between two faults."""
     faults: tuple[str, ...]
@@ -173,38 +159,48 @@ class Schedule:
         return [name for name, setting in settings.items() if setting]
 
 
+_FAULT_KINDS: Final = (
+    ("kill", 0.7, 4, "restarts"),
+    ("kill all", 0.3, 2, "restarts"),
+    ("kill while writing", 0.3, 2, "interrupted fsyncs"),
+    ("isolate", 0.5, 3, "blocked by cut links"),
+    ("cut one way", 0.3, 2, "blocked by cut links"),
+    ("drop inbound", 0.3, 2, "blocked by cut links"),
+    ("drop inbound and fail over", 0.3, 3, "killed leaders"),
+    ("pause", 0.3, 2, "paused iterations"),
+    ("stall disk", 0.4, 3, "stalled fsyncs"),
+    ("stall backend", 0.3, 3, "stalled backend writes"),
+    ("stall and fail over", 0.3, 3, "stalled leaders"),
+    ("write fails", 0.2, 1, "failed fsyncs"),
+    ("disk is full", 0.3, 2, "full WALs"),
+    ("clock jumps", 0.3, 2, "wrong clock readings"),
+    ("move leader", 0.4, 2, "MoveLeader successes"),
+    ("compact", 0.5, 3, "Compact successes"),
+    ("replace", 0.3, 2, "removed"),
+    ("empty disk", 0.3, 2, "emptied"),
+    ("old disk", 0.3, 3, "has old data"),
+    ("grow", 0.2, 1, "added"),
+    ("shrink", 0.2, 1, "removed"),
+    ("upgrade or roll back", 0.3, 6, "rollbacks"),
+    ("store outage", 0.3, 2, "requests during outages"),
+    ("gray failure", 0.3, 3, "uses of gray links"),
+)
+"""Each kind's name, its probability in a run, its highest weight, and the count of its effect."""
+REQUIRED_EVENTS: Final = (
+    *(event for kind, _, _, effect in _FAULT_KINDS for event in (kind, effect)),
+    *("interrupted installations", "lasting gray failures", "lasting slowness"),
+    *("slow reads", "slow prefetches", "slow backups", "slow snapshot openings"),
+    *("snapshots", "WAL reads"),
+)
+
+
 def draw_schedule(rng: Random) -> Schedule:
     """Draws a schedule with random subsets of the features and the fault kinds (swarm testing).
 
     With all kinds enabled, one could mask another in every run.
     """
     faults: list[str] = []
-    for kind, probability, max_weight in (
-        ("kill", 0.7, 4),
-        ("kill all", 0.3, 2),
-        ("kill while writing", 0.3, 2),
-        ("isolate", 0.5, 3),
-        ("cut one way", 0.3, 2),
-        ("drop inbound", 0.3, 2),
-        ("drop inbound and fail over", 0.3, 3),
-        ("pause", 0.3, 2),
-        ("stall disk", 0.4, 3),
-        ("stall backend", 0.3, 3),
-        ("stall and fail over", 0.3, 3),
-        ("write fails", 0.2, 1),
-        ("disk is full", 0.3, 2),
-        ("clock jumps", 0.3, 2),
-        ("move leader", 0.4, 2),
-        ("compact", 0.5, 3),
-        ("replace", 0.3, 2),
-        ("empty disk", 0.3, 2),
-        ("old disk", 0.3, 3),
-        ("grow", 0.2, 1),
-        ("shrink", 0.2, 1),
-        ("upgrade or roll back", 0.3, 6),
-        ("store outage", 0.3, 2),
-        ("gray failure", 0.3, 3),
-    ):
+    for kind, probability, max_weight, _ in _FAULT_KINDS:
         if rng.random() < probability:
             faults += [kind] * rng.randint(1, max_weight)
     if "kill while writing" in faults:
@@ -247,12 +243,42 @@ def draw_schedule(rng: Random) -> Schedule:
     )
 
 
-def _create_busy_hub(cost: float, keyspace: Keyspace, now: Callable[[], float]) -> hub.WatchHub:
-    """Returns a hub whose every step takes the share `cost` of an event loop iteration. Simulated
-    time stops while a member computes, so a broadcast would otherwise never yield.
+def _draw_small_limits(rng: Random) -> MemberSettings:
+    """Draws limits with which a few keys take the paths of bulk deletes, queued broadcasts and
+    catching up from the backend.
     """
-    spent_s = itertools.count(step=cost * ITERATION_BUDGET_S)
-    return hub.WatchHub(keyspace, lambda: now() + next(spent_s))
+    keyspace = KeyspaceLimits(
+        KeyCountRules(
+            max_small_request_keys=rng.choice((1, 2, 3)),
+            max_unprepared_keys=rng.choice((0, 1, 3)),
+            staged_keys_per_step=rng.choice((2, 5)),
+            max_block_keys=rng.choice((1, 3)),
+            quota_keys_per_count=2,
+        ),
+        watchers_per_step=rng.choice((1, 4, 256)),
+        max_queued_bytes=rng.choice((300, 3000, 1 << 20)),
+        max_chunk_bytes=rng.choice((10, 1000)),
+        max_prev_kv_bytes=rng.choice((100, 1 << 20)),
+        max_recent_events_bytes=rng.choice((500, 5000, 1 << 20)),
+        history_batch_revisions=rng.choice((16, 512)),
+    )
+    return replace(
+        SHORT_LOG_SETTINGS,
+        keyspace=keyspace,
+        archive=FAST_ARCHIVE_LIMITS,
+        watch_step_cost=rng.choice((0.3, 2.0)),
+    )
+
+
+class _RowSizeEngine(SimulatedEngine):
+    """A database whose size is that of its rows."""
+
+    def size(self) -> int:
+        return sum(
+            len(row) + len(value)
+            for table in (self.tables.latest, self.tables.events)
+            for row, value in scan(table, b"", None)
+        )
 
 
 class SimulatedCluster(ClusterTestbed):
@@ -308,25 +334,19 @@ class SimulatedCluster(ClusterTestbed):
         """The lasting slowness of each member that is added."""
         self.verdict_judge: VerdictJudge | None = None
         self.operator = SimulatedOperator(self)
+        slow_down_snapshot_opening(self.world)
+        slow_down_backups(self.world, 0.5)
 
     def count(self, what: str, times: int = 1) -> None:
         self.counts[what] += times
 
     # The run.
 
-    def patches(self) -> list[Patch]:
-        limits: list[Patch] = []
+    def member_settings(self) -> MemberSettings:
+        settings = MemberSettings(keyspace=KeyspaceLimits(KeyCountRules(quota_keys_per_count=2)))
         if self.schedule.has_small_limits:
-            rng = Random(self.seed)
-            limits += [(owner, name, rng.choice(values)) for owner, name, values in _SMALL_LIMITS]
-            limits += [*super().patches(), *FAST_ARCHIVE_PATCHES]
-            limits.append((storage, "WatchHub", partial(_create_busy_hub, rng.choice((0.3, 2.0)))))
-        limits.append((rules, "QUOTA_KEYS_PER_COUNT", 2))
-        limits.append(slow_open_patch(self.world))
-        if self.schedule.read_s:
-            count = partial(self.count, "prefetched rows")
-            limits += slow_read_patches(self.world, self.schedule.read_s, count)
-        return [*limits, (Engine, "size", _total_row_bytes), self.slow_backup_patch(0.5)]
+            settings = _draw_small_limits(Random(self.seed))
+        return replace(settings, engine=_RowSizeEngine, read_s=self.schedule.read_s)
 
     def run_scenario(self) -> None:
         self.trace("schedule", self.schedule)
@@ -428,6 +448,7 @@ class SimulatedCluster(ClusterTestbed):
         super().check_log_line(member, level, text)
         if text.startswith("installed a snapshot"):
             self.count("snapshots")
+        self.count("full WALs", text.startswith(_DISK_FULL_MESSAGE))
         match text.split():
             case ["raft.node:", candidate, "elected", "leader", leader, *_]:
                 self.count("elections", candidate == leader)
@@ -611,6 +632,7 @@ class SimulatedCluster(ClusterTestbed):
             self.world.call_later(0.2, self._restart, member)
             return
         self.trace(member, "restarts")
+        self.count("restarts")
         member.start()
 
     def _kill_while_writing(self, member: SimulatedMember, seconds: float) -> None:
@@ -726,6 +748,7 @@ class SimulatedCluster(ClusterTestbed):
     def _kill_leader(self) -> None:
         for member in list(self.members.values()):
             if _is_leader(member) and not self.is_healed:
+                self.count("killed leaders")
                 self._kill(member, self.world.rng.random())
 
     def _cut_one_way(self, member: SimulatedMember, seconds: float) -> None:
@@ -791,6 +814,7 @@ class SimulatedCluster(ClusterTestbed):
         def stall() -> None:
             for member in self.members.values():
                 if _is_leader(member) and not self.is_healed:
+                    self.count("stalled leaders")
                     self._stall_disk(member, rng.uniform(1, 4))
                     self.world.call_later(0.1, self._isolate, member, rng.uniform(1.5, 3))
 
@@ -829,6 +853,7 @@ class SimulatedCluster(ClusterTestbed):
 
     def _send_request(self, member: SimulatedMember, path: str, request: Any) -> None:
         def on_response(response: bytes | Status) -> None:
+            self.count(f"{path.rpartition('/')[2]} successes", isinstance(response, bytes))
             self.trace(member, path, "responds", response if isinstance(response, Status) else "")
 
         member.call(path, request.SerializeToString(), on_response)
@@ -1187,18 +1212,6 @@ class SimulatedCluster(ClusterTestbed):
             if each.member
         ]
         return all(level.number == self._final_level for level in levels)
-
-
-def _total_row_bytes(engine: Engine) -> int:
-    """Returns the total size of the rows. It replaces RocksDB's file sizes, which differ between
-    runs.
-    """
-    tables = engine.tables
-    return sum(
-        len(row) + len(value)
-        for table in (tables.latest, tables.events)
-        for row, value in scan(table, b"", None)
-    )
 
 
 def _describe_auth_state(member: Member) -> str:

@@ -26,6 +26,10 @@ _FAULTS: Final = (
     *("crash", "crash all", "partition", "empty disks", "old disks", "late volumes"),
     *("flip bit", "join", "force new cluster", "restore", "resolve"),
 )
+_REQUIRED_EVENTS: Final = (
+    *_FAULTS,
+    *("blocked by partitions", "mounts", "restored disks", "quarantines", "resolutions"),
+)
 _FORCE_NEW_CLUSTER_FLAG: Final = "--force-new-cluster"
 _MAX_MEMBERS: Final = 5
 _SETTLE_S: Final = 8.0
@@ -123,6 +127,7 @@ class DisasterRun(ClusterTestbed):
     def _mount(self, name: str, image: DiskImage) -> None:
         if not self._is_healing:
             self.trace("mount", name)
+            self.counts["mounts"] += 1
             self.load_disk(name, image)
             self.start(name)
 
@@ -161,6 +166,7 @@ class DisasterRun(ClusterTestbed):
             for name in self._random_machines() if rng.random() < 0.5 else list(self.members):
                 snapshot = common if rng.random() < 0.8 else rng.choice(self._snapshots)
                 self.load_disk(name, self.restored_disk(name, snapshot))
+                self.counts["restored disks"] += 1
                 self._start_later(name)
 
     def _resolve(self) -> None:
@@ -217,7 +223,7 @@ def _reports_conflict(simulated: SimulatedMember) -> bool:
     )
 
 
-SIMULATION: Final = Simulation("tests.sim.disasters", DisasterRun, {}, {})
+SIMULATION: Final = Simulation("tests.sim.disasters", DisasterRun, {}, {}, _REQUIRED_EVENTS)
 
 if __name__ == "__main__":
     from tests.sim import disasters  # worker processes cannot import `__main__`

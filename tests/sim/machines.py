@@ -14,9 +14,10 @@ import asyncio
 import heapq
 import os
 from asyncio import events
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
+from functools import partial
 from math import inf
 from pathlib import Path
 from queue import Empty
@@ -50,12 +51,14 @@ class World:
         self.rng = Random(seed)
         self.machines: list[Machine] = []
         self.steps = 0
+        self.counts: Counter[str] = Counter()
+        """How often each event has occurred. A fault's effect is counted where it hits a member."""
+        self.slow_jobs: dict[object, Callable[[Machine, Callable[[], Any]], Any]] = {}
+        """For methods that members submit to threads, what runs such a job and lets time pass."""
         self.get_failure: Callable[[], Exception | None] = lambda: None
         """Returns the exception that aborts the run, if any. Members catch exceptions, including
         those of checkers, so the scheduler polls for it.
         """
-        self.current_machine: Machine | None = None
-        """The machine whose code is running."""
         self._events: list[tuple[float, int, Callable[..., Any], tuple[Any, ...]]] = []
         self._event_sequence = 0
 
@@ -166,9 +169,10 @@ class Machine:
     def step(self) -> None:
         """Runs one iteration of the event loop."""
         world = self.world
+        if 0 < self.paused_until == world.now:
+            world.counts["paused iterations"] += 1
         self._next_iteration_at = world.now + self.loop_interval_s
         self.is_loop_running = True
-        world.current_machine = self
         events._set_running_loop(self.loop)
         try:
             self.loop.run_iteration()
@@ -221,7 +225,6 @@ class Machine:
             # Healing may end the pause early.
             world.call_at(min(free, world.now + 1), self._resume, fiber, wakeup_id)
             return
-        world.current_machine = self
         fiber.resume()
         self.busy_until = world.now
 
@@ -342,7 +345,10 @@ class SimulatedExecutor(Executor):
 
     def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         result: _JobFuture[T] = _JobFuture(self._machine)
-        job = result, lambda: fn(*args, **kwargs)
+        run: Callable[[], Any] = partial(fn, *args, **kwargs)
+        if run_slowly := self._machine.world.slow_jobs.get(getattr(fn, "__func__", None)):
+            run = partial(run_slowly, self._machine, run)
+        job = result, run
         self._jobs.append(job)
         result.run_now = lambda: self._run_inline(job)
         if self._idle_thread_count:
@@ -394,6 +400,8 @@ class SimulatedDisk:
         """The error with which the next fsync fails."""
         self.on_next_fsync: dict[str, Callable[[], None]] = {}
         """Callbacks by fault. Each runs once, during the next fsync on a thread."""
+        self.after_fsync: Callable[[], None] = lambda: None
+        """Runs on the writing thread, once its data is durable."""
         self._in_flight_writes: list[tuple[int, bytes, int]] = []
 
     @property
@@ -406,6 +414,7 @@ class SimulatedDisk:
         machine = self._machine
         rng = self._machine.world.rng
         latency_s = self.min_fsync_s + rng.expovariate(1 / self.mean_fsync_s)
+        machine.world.counts["stalled fsyncs"] += machine.world.now < self.stalled_until
         if isinstance(getcurrent(), Fiber):
             writing = (descriptor, data, offset)
             self._in_flight_writes.append(writing)
@@ -421,8 +430,10 @@ class SimulatedDisk:
         if self.failure is not None:
             failure = self.failure
             self.failure = None
+            machine.world.counts["failed fsyncs"] += 1
             raise failure
         os.pwrite(descriptor, data, offset)
+        self.after_fsync()
 
     def write(self, descriptor: int, data: bytes, offset: int) -> None:
         """Writes without fsync, in no simulated time."""
@@ -431,6 +442,18 @@ class SimulatedDisk:
     def space(self, _: Path) -> tuple[int, int]:
         """Returns the free and the total bytes of the disk."""
         return 0 if self.is_full else _DISK_CAPACITY_BYTES, _DISK_CAPACITY_BYTES
+
+    def is_backend_stalled(self, _backend: object) -> bool:
+        world = self._machine.world
+        is_stalled = world.now < self.backend_stalled_until
+        world.counts["stalled backend writes"] += is_stalled
+        return is_stalled
+
+    def delay_read(self, seconds: float) -> None:
+        """Blocks the event loop or the thread that has read from the backend."""
+        is_prefetch = isinstance(getcurrent(), Fiber)
+        self._machine.world.counts["slow prefetches" if is_prefetch else "slow reads"] += 1
+        self._machine.sleep(seconds)
 
     def lose_power(self) -> None:
         """Simulates a power loss: a random subset of the sectors of in-flight writes reaches the

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
-import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from concurrent.futures import Executor
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import count
 from pathlib import Path
 from queue import Empty
 from types import SimpleNamespace
@@ -16,17 +16,25 @@ from typing import Any, Final, cast
 
 from rusd.api.errors import status_of
 from rusd.client.errors import StatusError
+from rusd.extensions.archive.limits import ARCHIVE_LIMITS, ArchiveLimits
 from rusd.extensions.audit.writer import AuditWriter
+from rusd.extensions.standby.context import SEED_LIMITS, SeedLimits
 from rusd.membership.decision import Wait
 from rusd.membership.local import RestartRequest, restart_request_for
 from rusd.membership.startup import StartupHooks
+from rusd.mvcc.store.limits import KEYSPACE_LIMITS, KeyspaceLimits
 from rusd.node.environment import Environment, JoinableThread
 from rusd.node.errors import DivergedError
+from rusd.node.limits import REPLICATION_LIMITS, ReplicationLimits
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import log_loop_exceptions
+from rusd.runtime.steps import ITERATION_BUDGET_S
 from rusd.server.member import Member, ShutdownCallbacks
 from rusd.server.services import Services
+from rusd.storage import quarantine
+from rusd.storage.engine import Engine
+from rusd.storage.wal import WalLimits
 from rusd.wire.grpc import Code, Status
 from rusd.wire.http import HttpRequest
 from rusd.wire.inprocess import InProcessPeer, InProcessStream, ResponseObserver
@@ -41,6 +49,8 @@ from tests.support.files import copy_consistently
 from tests.support.inprocess_member import in_process_server
 
 _MAX_INCARNATIONS: Final = 200
+_SMALL_SEGMENTS: Final = WalLimits(segment_bytes=4 << 10)
+_SMALL_CACHE_BYTES: Final = 1000
 _NONDETERMINISTIC_FIELDS: Final = ("bytes", "path", "size")
 """Log fields that differ between runs, because RocksDB's file sizes vary by a few bytes."""
 _SIZE_PATTERN: Final = re.compile(r"\d+ bytes|[\d.]+ MiB")
@@ -48,6 +58,46 @@ _SIZE_PATTERN: Final = re.compile(r"\d+ bytes|[\d.]+ MiB")
 
 UNAVAILABLE: Final = Status(Code.UNAVAILABLE, "the member has exited")
 ResponseCallback = Callable[[bytes | Status], None]
+
+
+class SimulatedEngine(Engine):
+    """A database whose size is always 0, because RocksDB's file sizes differ between runs."""
+
+    def size(self) -> int:
+        return 0
+
+    def live_size(self) -> int:
+        return self.size()
+
+
+@dataclass(frozen=True, slots=True)
+class MemberSettings:
+    """What all members of a run have in common, beyond their flags."""
+
+    wal: WalLimits = _SMALL_SEGMENTS
+    replication: ReplicationLimits = REPLICATION_LIMITS
+    keyspace: KeyspaceLimits = KEYSPACE_LIMITS
+    archive: ArchiveLimits = ARCHIVE_LIMITS
+    seeding: SeedLimits = SEED_LIMITS
+    engine: type[Engine] = SimulatedEngine
+    read_s: float = 0.0
+    """The time to read an uncached value. Unless it is 0, few values are cached."""
+    watch_step_cost: float = 0.0
+    """The share of an event loop iteration that each step of the `WatchHub` takes. Simulated time
+    stops while a member computes, so with 0 a broadcast never yields.
+    """
+
+
+SHORT_LOG_SETTINGS: Final = MemberSettings(
+    replace(_SMALL_SEGMENTS, span_bytes=500, read_bytes=2000),
+    ReplicationLimits(
+        catch_up_entry_bytes=8 << 10,
+        truncation_step_entries=3,
+        points_in_memory=1,
+        max_inflight_bytes=32 << 10,
+    ),
+)
+"""Settings with which a member that lags by a few entries needs the WAL or a snapshot."""
 
 
 @dataclass(frozen=True)
@@ -69,18 +119,39 @@ async def _open_channel(
     return SimulatedChannel(network, machine, endpoint)
 
 
-def environment_of(machine: Machine, network: SimulatedNetwork, level: int) -> SimulatedEnvironment:
+def environment_of(
+    machine: Machine,
+    network: SimulatedNetwork,
+    level: int,
+    settings: MemberSettings = SHORT_LOG_SETTINGS,
+    on_quarantine: Callable[[Path], None] = lambda _: None,
+) -> SimulatedEnvironment:
+    watch_cost_s = count(step=settings.watch_step_cost * ITERATION_BUDGET_S)
+
+    def wall_clock() -> float:
+        machine.world.counts["wrong clock readings"] += bool(machine.wall_clock_offset_s)
+        return START_UNIX_TIME + machine.world.now + machine.wall_clock_offset_s
+
+    def move_to_quarantine(data_dir: Path, wal_dir: str, now: float) -> Path:
+        directory = quarantine.move_to_quarantine(data_dir, wal_dir, now)
+        on_quarantine(directory)
+        return directory
+
     return SimulatedEnvironment(
         now=machine.clock,
         lease_clock=machine.clock,
-        time=lambda: START_UNIX_TIME + machine.world.now + machine.wall_clock_offset_s,
+        watch_clock=lambda: machine.clock() + next(watch_cost_s),
+        time=wall_clock,
         thread_time=lambda: 0.0,
         count_sleeps=None,
         sleep=machine.sleep,
         random=machine.world.rng,
         write=machine.disk.write,
         write_synced=machine.disk.write_synced,
-        is_backend_stalled=lambda _: machine.world.now < machine.disk.backend_stalled_until,
+        open_engine=settings.engine,
+        delay_read=partial(machine.disk.delay_read, settings.read_s) if settings.read_s else None,
+        move_to_quarantine=move_to_quarantine,
+        is_backend_stalled=machine.disk.is_backend_stalled,
         disk_space=machine.disk.space,
         create_peer_transport=cast(Any, partial(SimulatedPeerTransport, network, machine)),
         call_peer=partial(network.call_as_non_member, machine),
@@ -89,6 +160,9 @@ def environment_of(machine: Machine, network: SimulatedNetwork, level: int) -> S
         create_queue=machine.queue,
         put_and_yield=lambda queue, item: queue.put(item),
         max_feature_level=level,
+        wal_limits=settings.wal,
+        keyspace_limits=settings.keyspace,
+        replication_limits=settings.replication,
         machine=machine,
     )
 
@@ -162,7 +236,11 @@ class SimulatedMember:
         parent_directory: Path,
         flags: list[str],
         log: SimulatedLog,
+        settings: MemberSettings,
+        on_quarantine: Callable[[Path], None],
     ) -> None:
+        self.settings = settings
+        self._on_quarantine = on_quarantine
         self.network = network
         self.name = name
         self.parent_directory = parent_directory
@@ -252,7 +330,9 @@ class SimulatedMember:
             shutdown_callbacks = ShutdownCallbacks(
                 partial(self._on_failure, machine), partial(self._on_removed, machine), reopen
             )
-            environment = environment_of(machine, self.network, self.feature_level)
+            environment = environment_of(
+                machine, self.network, self.feature_level, self.settings, self._on_quarantine
+            )
             hooks = StartupHooks(on_wait=waiting)
             self.member = member = await Member.open(
                 config,
@@ -265,11 +345,19 @@ class SimulatedMember:
                 extensions=create_extensions(
                     config,
                     log,
-                    audit=self.audit_writer,
-                    archive=lambda *_: StoreConnection(self.network.store, machine),
+                    audit=[self.audit_writer],
+                    archive=[
+                        lambda *_: StoreConnection(self.network.store, machine),
+                        self.settings.archive,
+                    ],
+                    standby=[self.settings.seeding],
                 ),
             )
             self.startup_wait = None
+            if self.settings.read_s:
+                shrink_cache = partial(member.storage.keyspace.resize_cache, _SMALL_CACHE_BYTES)
+                shrink_cache()
+                member.consensus.snapshot_receiver.on_swap.append(shrink_cache)
             services = Services(member, config, log)
             self.server = in_process_server(services, log)
             self._health_routes = services.health_checks.routes()
@@ -387,25 +475,3 @@ class SimulatedMember:
         """Opens a gRPC stream as root. It must be called on the member's event loop."""
         head = RequestHeaders(path.encode(), {})
         return self.server.in_process.stream(head, receiver, InProcessPeer("root"))
-
-
-@contextmanager
-def patch_monotonic_clock(current_machine: Callable[[], Machine | None]) -> Iterator[None]:
-    """Patches `monotonic` in all rusd modules to return the current machine's simulated time."""
-
-    def now() -> float:
-        machine = current_machine()
-        return 0.0 if machine is None else machine.clock()
-
-    replaced: list[tuple[Any, Any]] = [
-        (module, module.monotonic)
-        for name, module in list(sys.modules.items())
-        if name.startswith("rusd.") and hasattr(module, "monotonic")
-    ]
-    for module, _ in replaced:
-        module.monotonic = now
-    try:
-        yield
-    finally:
-        for module, monotonic in replaced:
-            module.monotonic = monotonic

@@ -29,7 +29,7 @@ from rusd.raft.core import RaftCore
 from rusd.raft.leader import Leader
 from rusd.server.member import Member
 from rusd.statemachine.lessor import Lessor
-from tests.sim.cluster import SimulatedCluster
+from tests.sim.cluster import REQUIRED_EVENTS, SimulatedCluster
 from tests.sim.runner import FunctionMutation, Simulation
 from tests.sim.scenarios import SCENARIOS
 
@@ -265,4 +265,4 @@ MUTATIONS: Final[dict[str, FunctionMutation]] = {
 }
 
 
-SIMULATION: Final = Simulation("tests.sim", SimulatedCluster, MUTATIONS, SCENARIOS)
+SIMULATION: Final = Simulation("tests.sim", SimulatedCluster, MUTATIONS, SCENARIOS, REQUIRED_EVENTS)

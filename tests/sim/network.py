@@ -73,6 +73,8 @@ class SimulatedNetwork:
         self.undialable_urls: set[str] = set()
         """Peer URLs that cannot be dialed. Their members dial out and offer reverse connections."""
         self.mean_latency_s = 0.0005
+        self.fixed_latency_s = 0.0
+        """The latency of every message, or 0 to draw each."""
         self.loss_rate = 0.0
         self.duplicate_rate = 0.0
         self.long_delay_rate = 0.0
@@ -88,7 +90,10 @@ class SimulatedNetwork:
         """Runs when such a call starts, before its request is sent."""
 
     def can_deliver(self, sender: int, receiver: int) -> bool:
-        if (sender, receiver) in self.cut_links or receiver not in self.members:
+        if (sender, receiver) in self.cut_links:
+            self.world.counts["blocked by cut links"] += 1
+            return False
+        if receiver not in self.members:
             return False
         one = self.members.get(sender)
         other = self.members[receiver]
@@ -105,7 +110,10 @@ class SimulatedNetwork:
 
     def can_reach(self, one: Machine, other: Machine) -> bool:
         """Whether no partition separates two machines."""
-        return not self.partitions or frozenset((one.name, other.name)) not in self.partitions
+        if self.partitions and frozenset((one.name, other.name)) in self.partitions:
+            self.world.counts["blocked by partitions"] += 1
+            return False
+        return True
 
     def _handshake(self, one: SimulatedPeerTransport, other: SimulatedPeerTransport) -> bool:
         """Returns whether two processes are connected, performing the handshake if necessary.
@@ -133,7 +141,7 @@ class SimulatedNetwork:
 
     def draw_latency(self) -> float:
         """Draws the latency of one message, in seconds."""
-        return self.world.rng.expovariate(1 / self.mean_latency_s)
+        return self.fixed_latency_s or self.world.rng.expovariate(1 / self.mean_latency_s)
 
     def send(self, sender: SimulatedPeerTransport, message: Message) -> None:
         """Sends one Raft message, which may be delayed, lost or duplicated."""
@@ -154,7 +162,9 @@ class SimulatedNetwork:
             propagate()
 
     def _gray_fault(self, sender: Machine, receiver: Machine) -> GrayFault:
-        return self.gray_faults.get((sender.name, receiver.name), _NO_FAULT)
+        fault = self.gray_faults.get((sender.name, receiver.name), _NO_FAULT)
+        self.world.counts["uses of gray links"] += fault is not _NO_FAULT
+        return fault
 
     def _delay_to_member_s(self, sender: Machine, receiver: int) -> float:
         other = self.members.get(receiver)

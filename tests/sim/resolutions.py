@@ -113,7 +113,13 @@ class ResolutionRun(ClusterTestbed):
             self.start(name)
 
 
-SIMULATION: Final = Simulation("tests.sim.resolutions", ResolutionRun, {}, {})
+SIMULATION: Final = Simulation(
+    "tests.sim.resolutions",
+    ResolutionRun,
+    {},
+    {},
+    ("crashes", "blocked by partitions", "quarantines"),
+)
 
 if __name__ == "__main__":
     from tests.sim import resolutions  # worker processes cannot import `__main__`

@@ -6,7 +6,7 @@ status means that everything older than five minutes was restorable when it was 
 
 Objects are lost, corrupted, duplicated, replayed and (if the archive has a key) forged. Clocks are
 wrong, members are rolled back or cloned, restore drills use the production URL, and members have
-differing flags. The archive's intervals are cut to about a tenth (`FAST_ARCHIVE_PATCHES`).
+differing flags. The archive's intervals are cut to about a tenth (`FAST_ARCHIVE_LIMITS`).
 """
 
 from __future__ import annotations
@@ -21,39 +21,38 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from itertools import count
 from typing import Any, Final
-from unittest.mock import patch
 
 import pyrage
 from click.testing import CliRunner
 
 from rusd.cli import archive as command_line
-from rusd.extensions.archive import archiver, envelope, takeover, writer
+from rusd.extensions.archive import envelope, takeover
 from rusd.extensions.archive.catalog import Catalog
 from rusd.extensions.archive.check import ChainChecker
 from rusd.extensions.archive.clock import WallClocks
 from rusd.extensions.archive.codec import PLAINTEXT, Keyring
 from rusd.extensions.archive.envelope import sign_and_serialize
-from rusd.extensions.archive.objectstore import connect
 from rusd.extensions.archive.restore import TIME_RESOLUTION_MS, BackupChain, RecoveryPoint
 from rusd.maintenance.archive_status import recovery_point_age
-from rusd.mvcc.store import journal
+from rusd.mvcc.store.limits import KeyspaceLimits
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.archive_pb2 import Header
 from rusd.pb.auth_pb2 import Permission
 from rusd.raft.history import Epoch, History
-from rusd.runtime import replicated_rules as rules
+from rusd.runtime.replicated_rules import KeyCountRules
 from rusd.server.member import Member
 from tests.sim.archive import (
     ARCHIVE_URL,
-    FAST_ARCHIVE_PATCHES,
+    FAST_ARCHIVE_LIMITS,
     FIVE_MINUTES_S,
     START_UNIX_TIME,
     StoredObject,
 )
 from tests.sim.machines import Machine
-from tests.sim.members import SimulatedMember
+from tests.sim.members import SHORT_LOG_SETTINGS, MemberSettings, SimulatedMember
 from tests.sim.network import SimulatedNetwork
 from tests.sim.runner import FunctionMutation, Simulation, main
+from tests.sim.slowness import slow_down_backups
 from tests.sim.state_oracle import (
     RestorableState,
     StateOracle,
@@ -61,16 +60,25 @@ from tests.sim.state_oracle import (
     history_of,
     read_backup_state,
 )
-from tests.sim.testbed import ClusterTestbed, DiskImage, Patch, initial_cluster, peer_url
+from tests.sim.testbed import ClusterTestbed, DiskImage, initial_cluster, peer_url
 from tests.sim.violation import require
 from tests.support.extensions import archiver_of
 from tests.support.methods import UNARY_METHODS
 
-_FAULTS: Final = (
+_OBJECT_FAULTS: Final = (
     *("lose object", "lose tail", "corrupt object", "rot object", "duplicate object"),
-    *("replay object", "forge object", "wrong clock", "rollback", "clone", "drill"),
+    *("replay object", "forge object"),
+)
+_FAULTS: Final = (
+    *_OBJECT_FAULTS,
+    *("wrong clock", "rollback", "clone", "drill"),
     *("crash", "crash all", "stop all", "partition", "store outage", "deny member"),
     *("change flags", "force new cluster"),
+)
+_REQUIRED_EVENTS: Final = (
+    *_FAULTS,
+    *("wrong clock readings", "blocked by partitions", "requests during outages", "store denials"),
+    *("slow backups", "flushes", "restored members"),
 )
 _KEY_COUNT: Final = 8
 _RETENTION_S: Final = 25
@@ -120,31 +128,39 @@ class ArchiveRun(ClusterTestbed):
         """The last time at which an object was changed without its writer's knowledge."""
         self._timed_restores: list[tuple[str, str, RestorableState]] = []
         """The timeline, `--at` flag and result of each earlier restore to a point in time."""
+        self._unarchived_warning_count = 0
+        slow_down_backups(self.world, 0.3)
 
     # Setup.
 
-    def patches(self) -> list[Patch]:
-        small = (
-            *((journal, "_RETAINED_ENTRIES", 60), (journal, "_TRUNCATION_STEP_ENTRIES", 8)),
-            *((writer, "_SEGMENT_BYTES", 300), (writer, "_MAX_BLOCK_BYTES", 300)),
-            *((writer, "_STEP_BYTES", 100), (writer, "_STEP_ROWS", 5)),
-            (rules, "MAX_SMALL_REQUEST_KEYS", 3),
+    def member_settings(self) -> MemberSettings:
+        if not self._has_small_limits:
+            return replace(SHORT_LOG_SETTINGS, archive=FAST_ARCHIVE_LIMITS)
+        return replace(
+            SHORT_LOG_SETTINGS,
+            keyspace=KeyspaceLimits(
+                KeyCountRules(max_small_request_keys=3), journal_entries=60, journal_step_entries=8
+            ),
+            archive=replace(
+                FAST_ARCHIVE_LIMITS,
+                segment_bytes=300,
+                max_block_bytes=300,
+                step_bytes=100,
+                step_rows=5,
+            ),
         )
-        return [
-            *super().patches(),
-            *FAST_ARCHIVE_PATCHES,
-            *(small if self._has_small_limits else ()),
-            self.slow_backup_patch(0.3),
-            (archiver, "check_settings", lambda _: None),
-            (connect, "open_store", lambda *_: self.store),
-        ]
 
     def on_member_open(self, simulated: SimulatedMember) -> None:
-        """Does nothing: the oracle records every state, and `disasters.py` checks membership."""
+        """Records the member's states. `disasters.py` checks membership."""
+        self.oracle.watch(simulated.opened)
+
+    def check_log_line(self, member: SimulatedMember, level: str, text: str) -> None:
+        super().check_log_line(member, level, text)
+        self._unarchived_warning_count += text.startswith("stopping before the archive has all")
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        with super().running(), self.oracle.recording():
+        with super().running():
             for name in ("key", "other-key"):
                 (self._directory / name).write_text(str(pyrage.x25519.Identity.generate()))
             self.store.on_write = self._check_write
@@ -202,9 +218,10 @@ class ArchiveRun(ClusterTestbed):
             self._images.append({name: self.save_disk(name) for name in self.production})
             self._run_workload(rng.uniform(0.2, 4))
             fault = rng.choice(self.faults)
-            self.counts[fault] += 1
+            objects = dict(self.store.objects)
             self.trace("fault:", fault)
             getattr(self, "_" + fault.replace(" ", "_"))()
+            self.counts[fault] += fault not in _OBJECT_FAULTS or self.store.objects != objects
             for _ in range(2):
                 self._run_workload(rng.choice((0.3, 2.0, 5.0)) * rng.uniform(0.5, 1.5))
                 self._check_status()
@@ -438,6 +455,7 @@ class ArchiveRun(ClusterTestbed):
             "--accept-data-loss",
         ]
         if not self._run_archive_command("restore", *choice, *member_flags, *urls)[0]:
+            self.counts["restored members"] += 1
             self._run_temporarily([machine])
 
     def _stop_all(self) -> None:
@@ -449,14 +467,12 @@ class ArchiveRun(ClusterTestbed):
             return
         stopped: list[tuple[int, History, str]] = []
         disturbed_at = self._disturbed_at
-        warnings = list[str]()
+        warning_count = self._unarchived_warning_count
 
         async def stop(member: Member) -> None:
-            with patch.object(archiver_of(member), "_report_unflushed") as report:
-                report.side_effect = warnings.append
-                await member.step_down()
-                member.stop_background_jobs()
-                await member.drain(5.0)
+            await member.step_down()
+            member.stop_background_jobs()
+            await member.drain(5.0)
             index = member.storage.keyspace.consistent_index.log_index
             stopped.append(
                 (index, history_of(member.storage.applier), archiver_of(member).timeline)
@@ -471,7 +487,8 @@ class ArchiveRun(ClusterTestbed):
         is_alone = not any(
             self.members[name].is_running for name in self.members.keys() - self.production
         )
-        if not warnings and is_alone and self._disturbed_at == disturbed_at:
+        has_warned = self._unarchived_warning_count > warning_count
+        if not has_warned and is_alone and self._disturbed_at == disturbed_at:
             restored = self._restore(f"--timeline={timeline}")
             applied = self.oracle.entry_at(history, index)
             if restored is not None and applied is not None:
@@ -527,7 +544,9 @@ class ArchiveRun(ClusterTestbed):
 
     def _run_archive_command(self, *command_args: str) -> tuple[int, str]:
         arguments = [command_args[0], ARCHIVE_URL, *self._key_flags, *command_args[1:]]
-        result = CliRunner().invoke(command_line.archive, arguments, catch_exceptions=False)
+        result = CliRunner().invoke(
+            command_line.archive, arguments, catch_exceptions=False, obj=self.store
+        )
         self.trace("rusd archive", *command_args, "->", result.exit_code, result.output.strip())
         return result.exit_code, result.output
 
@@ -624,7 +643,6 @@ class ArchiveRun(ClusterTestbed):
     def _healthy_status(self, simulated: SimulatedMember) -> tuple[str, float, float] | None:
         """Returns the timeline, the recovery point and the last check, if the status is healthy."""
         assert simulated.member is not None
-        self.world.current_machine = simulated.machine
         report = archiver_of(simulated.member).report()
         if report is None or report.failure:
             return None
@@ -730,7 +748,9 @@ _MUTATIONS: Final = {
         RecoveryPoint.includes, "row.index < self.index", "True", "members"
     ),
 }
-SIMULATION: Final = Simulation("tests.sim.restores", ArchiveRun, _MUTATIONS, _SCENARIOS)
+SIMULATION: Final = Simulation(
+    "tests.sim.restores", ArchiveRun, _MUTATIONS, _SCENARIOS, _REQUIRED_EVENTS
+)
 
 if __name__ == "__main__":
     from tests.sim import restores  # worker processes cannot import `__main__`

@@ -25,6 +25,9 @@ from tests.sim.violation import ViolationError
 FEATURE_PREFIX = "features | "
 """Starts the name under which a run counts each feature that its seed has enabled."""
 _SEEDS_PER_BATCH = 8
+_LONG_RUN_MINUTES = 10
+_ENOUGH_SEEDS = 600
+"""So many random schedules contain even the rarest required event."""
 
 
 class FunctionMutation(NamedTuple):
@@ -48,6 +51,8 @@ class Simulation(NamedTuple):
     """The planted bugs that the simulation must detect, by name."""
     scenarios: Mapping[str, Mapping[str, Any]]
     """Schedule overrides by scenario name. The other fields are drawn from the seed."""
+    required_events: tuple[str, ...] = ()
+    """The counts that show that each kind of fault has taken effect."""
 
     def schedule_overrides(self, scenario: str | None) -> Mapping[str, Any]:
         """Returns a scenario's schedule overrides, which are empty if `scenario` is None."""
@@ -158,7 +163,7 @@ class SeedReport:
 def _format_counts(counts: Counter[str]) -> str:
     """Formats counts as one line, and those named `<row> | <column>` as one more line per row."""
     rows: dict[str, list[str]] = {"": []}
-    for what, count in sorted(counts.items()):
+    for what, count in sorted((+counts).items()):
         row, _, column = what.rpartition(" | ")
         rows.setdefault(row and f"  {row}: ", []).append(f"{column} {count}")
     return "\n".join(row + ", ".join(columns) for row, columns in rows.items())
@@ -223,10 +228,26 @@ def run_seeds(
     return report
 
 
+def find_missing_events(
+    simulation: Simulation, report: SeedReport, first: int, processes: int
+) -> list[str]:
+    """Returns the required events that never occurred in the seeds from `first`, unless a seed
+    failed. While that could be chance, it adds further seeds to `report`.
+    """
+    while not report.failures:
+        missing = sorted({each for each in simulation.required_events if not report.counts[each]})
+        if not missing or report.seeds >= _ENOUGH_SEEDS:
+            return missing
+        count = processes * _SEEDS_PER_BATCH
+        report.add(run_seeds(simulation, first + report.seeds, count, None, processes))
+    return []
+
+
 def _run_batch(
     simulation: Simulation, first: int, stop: int, mutation: str | None, scenario: str | None
 ) -> SeedReport:
     report = SeedReport()
+    multiprocessing.current_process().daemon = False  # or a restore could not fork
     # A killed process leaves coroutines to the garbage collector.
     warnings.filterwarnings("ignore", "coroutine .* was never awaited")
     sys.unraisablehook = _report_unraisable
@@ -253,7 +274,9 @@ def _report_unraisable(error: "sys.UnraisableHookArgs") -> None:
 
 
 def main(simulation: Simulation) -> int:
-    """Runs a simulation's command line. Returns the exit code: 1 if a seed failed."""
+    """Runs a simulation's command line. Returns the exit code: 1 if a seed failed, or if a kind
+    of fault never took effect in a long run.
+    """
     parser = argparse.ArgumentParser(
         prog=f"python -m {simulation.module}", description="Runs simulation seeds."
     )
@@ -272,7 +295,7 @@ def main(simulation: Simulation) -> int:
     parser.add_argument(
         "--compiled",
         action="store_true",
-        help="use the compiled build: twice as fast, but a seed may run differently",
+        help="use the compiled build, which is twice as fast",
     )
     options = parser.parse_args()
     if options.compiled and not is_compiled():
@@ -297,8 +320,13 @@ def main(simulation: Simulation) -> int:
     report = run_seeds(
         simulation, first, count, seconds, options.processes, mutation, options.failures, scenario
     )
+    missing = []
+    if scenario is None and (options.minutes or 0) >= _LONG_RUN_MINUTES:
+        missing = find_missing_events(simulation, report, first, options.processes)
     print(report)
-    return 1 if report.failures else 0
+    if missing:
+        print(f"FAILED: these faults never took effect: {', '.join(missing)}")
+    return 1 if report.failures or missing else 0
 
 
 def _exec_compiled(simulation: Simulation) -> None:

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
-from rusd.mvcc.store import disk_reader, keyspace
+from rusd.backup.producer import OpenBackup
 from rusd.node.snapshot.staging import StagingDir
 from rusd.pb.rpc_pb2 import DeleteRangeRequest
-from rusd.runtime.memory_plan import plan_memory
-from tests.sim.machines import World
+from tests.sim.machines import Machine, World
 from tests.sim.members import SimulatedMember
-from tests.sim.testbed import Patch
 from tests.sim.violation import require
 
 if TYPE_CHECKING:
@@ -115,41 +113,26 @@ class SlownessCheck:
         require(is_met, f"{problem}:", self._cluster.describe())
 
 
-def slow_open_patch(world: World) -> Patch:
-    """Returns a patch that adds RocksDB's fsyncs to the opening of a received snapshot."""
-    prepare = StagingDir.prepare
+def slow_down_snapshot_opening(world: World) -> None:
+    """Adds RocksDB's fsyncs to the opening of a received snapshot."""
 
-    def prepare_slowly(*arguments: Any) -> Any:
-        machine = world.current_machine
-        assert machine is not None
+    def run_slowly(machine: Machine, prepare: Callable[[], Any]) -> Any:
         if fsync_s := machine.disk.min_fsync_s:
+            world.counts["slow snapshot openings"] += 1
             machine.spend(11 * fsync_s)  # rocksdict holds the GIL meanwhile
             machine.sleep(10 * fsync_s)  # a flush, and loading the key index
-        return prepare(*arguments)
+        return prepare()
 
-    return StagingDir, "prepare", prepare_slowly
+    world.slow_jobs[StagingDir.prepare] = run_slowly
 
 
-def slow_read_patches(world: World, read_s: float, on_prefetch: Callable[[], None]) -> list[Patch]:
-    """Returns patches with which few values are cached, and reading any other takes `read_s`."""
+def slow_down_backups(world: World, mean_delay_s: float) -> None:
+    """Lets the log advance just before and after a backup starts."""
 
-    def slowed(name: str, on_read: Callable[[], None] = lambda: None) -> Patch:
-        read = getattr(disk_reader, name)
+    def run_slowly(machine: Machine, start: Callable[[], None]) -> None:
+        world.counts["slow backups"] += 1
+        machine.sleep(world.rng.expovariate(1 / mean_delay_s))
+        start()
+        machine.sleep(world.rng.expovariate(1 / mean_delay_s))
 
-        def read_slowly(*arguments: Any) -> Any:
-            result = read(*arguments)
-            on_read()
-            assert world.current_machine is not None
-            world.current_machine.sleep(read_s)
-            return result
-
-        return disk_reader, name, read_slowly
-
-    plan = replace(plan_memory(), value_cache_bytes=1000)
-    return [
-        slowed("get"),
-        slowed("require_from_snapshot"),
-        slowed("get_many", on_prefetch),
-        (keyspace, "plan_memory", lambda: plan),
-        (disk_reader, "is_in_memory", lambda *_: False),  # RocksDB's caches differ between runs
-    ]
+    world.slow_jobs[OpenBackup.start] = run_slowly

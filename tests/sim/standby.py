@@ -12,24 +12,30 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from itertools import combinations
 from typing import Any, Final
 
-from rusd.extensions.standby import seed as seeding
 from rusd.extensions.standby.commands import DEFAULT_BUMP_REVISIONS
+from rusd.extensions.standby.context import SeedLimits
 from rusd.node.errors import BootstrapError
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2 as pb
 from rusd.wire.grpc import Code, Status
-from tests.sim.members import UNAVAILABLE, SimulatedMember
+from tests.sim.members import (
+    SHORT_LOG_SETTINGS,
+    UNAVAILABLE,
+    MemberSettings,
+    SimulatedMember,
+)
 from tests.sim.runner import Simulation, main
 from tests.sim.standby_checker import ClusterRecord, StandbyChecker
 from tests.sim.standby_clients import GUEST, StandbyClients
 from tests.sim.standby_faults import CALL_FAULTS, FAULTS, StepFaults
 from tests.sim.standby_mutations import MUTATIONS, SCENARIOS
 from tests.sim.state_oracle import state_of
-from tests.sim.testbed import ClusterTestbed, Patch, client_url, initial_cluster
+from tests.sim.testbed import ClusterTestbed, client_url, initial_cluster
 from tests.sim.violation import ViolationError, require
 from tests.support.methods import UNARY_METHODS
 
@@ -80,8 +86,8 @@ class StandbyRun(ClusterTestbed):
         self.clients = StandbyClients(self.network, self.standby_checker, self.counts, self.trace)
         self._last_command: tuple[ClusterRecord, Any] | None = None
 
-    def patches(self) -> list[Patch]:
-        return [*super().patches(), (seeding, "_MAX_CHUNK_ITEMS", _CHUNK_ITEMS)]
+    def member_settings(self) -> MemberSettings:
+        return replace(SHORT_LOG_SETTINGS, seeding=SeedLimits(max_chunk_items=_CHUNK_ITEMS))
 
     def on_member_open(self, simulated: SimulatedMember) -> None:
         self.standby_checker.watch(self.cluster_of(simulated), simulated)
@@ -446,7 +452,10 @@ def _have_no_leases(members: Sequence[SimulatedMember]) -> bool:
     return all(each.member and not len(each.member.storage.lessor) for each in members)
 
 
-SIMULATION: Final = Simulation("tests.sim.standby", StandbyRun, MUTATIONS, SCENARIOS)
+_REQUIRED_EVENTS: Final = (*FAULTS, *CALL_FAULTS, "paused iterations", "blocked by partitions")
+SIMULATION: Final = Simulation(
+    "tests.sim.standby", StandbyRun, MUTATIONS, SCENARIOS, _REQUIRED_EVENTS
+)
 
 if __name__ == "__main__":
     from tests.sim import standby  # worker processes cannot import `__main__`

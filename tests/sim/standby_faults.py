@@ -145,6 +145,7 @@ class StepFaults:
         run.trace("fault:", fault, "at", site[0], "on", member, remote, "for", duration_s)
         run.counts[f"{site[0]} | {fault}"] += 1
         run.counts["faults"] += 1
+        run.counts[fault] += 1
 
     # Faults.
 

@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
-from unittest.mock import patch
 
 from rusd.backup import schema
 from rusd.backup.reader import BackupReader
-from rusd.mvcc.store.keyspace import Keyspace
+from rusd.node.after_entry import AfterEntryPhase
 from rusd.pb.auth_pb2 import Role, User
 from rusd.pb.kv_pb2 import Event, KeyValue
 from rusd.raft.history import Epoch, History
+from rusd.server.member import Member
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.epochs import load_epochs
 from tests.sim.machines import World
@@ -82,48 +80,30 @@ class StateOracle:
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self._appliers: dict[int, Applier] = {}
-        self._partial_entry_states: dict[int, dict[int, RestorableState]] = {}
-        """By applier, the state after each revision of the entry that it is applying."""
         self.entries: dict[tuple[int, bytes], AppliedEntry] = {}
         self.revisions: dict[tuple[int, bytes], dict[int, RestorableState]] = {}
         """The state right after each revision that an entry has written."""
 
-    @contextmanager
-    def recording(self) -> Iterator[None]:
-        """Records what members apply within the block. Needs the interpreted modules."""
-        initialize = Applier.__init__
-        end = Keyspace.end_txn
-        finish = Applier.finish_entry
+    def watch(self, member: Member) -> None:
+        """Records what a member applies from now on."""
+        applier = member.storage.applier
+        keyspace = applier.keyspace
+        states_in_entry: dict[int, RestorableState] = {}
 
-        def initialized(applier: Applier, keyspace: Keyspace, *more: Any) -> None:
-            initialize(applier, keyspace, *more)
-            self._appliers[id(keyspace)] = applier
+        def on_revision() -> None:
+            states_in_entry[keyspace.revision] = state_of(applier)
 
-        def ended(keyspace: Keyspace) -> int:
-            before = keyspace.revision
-            revision = end(keyspace)
-            if revision != before:
-                applier = self._appliers[id(keyspace)]
-                self._partial_entry_states.setdefault(id(applier), {})[revision] = state_of(applier)
-            return revision
-
-        def finished(applier: Applier, term: int, index: int, *more: Any) -> None:
-            finish(applier, term, index, *more)
+        def after_entry() -> None:
+            index = keyspace.consistent_index.log_index
             position = index, history_of(applier).epoch_at(index)
-            self.revisions.setdefault(position, {}).update(
-                self._partial_entry_states.pop(id(applier), {})
-            )
+            self.revisions.setdefault(position, {}).update(states_in_entry)
+            states_in_entry.clear()
             if position not in self.entries:
-                revision = applier.keyspace.revision
-                self.entries[position] = AppliedEntry(self._world.now, revision, state_of(applier))
+                state = state_of(applier)
+                self.entries[position] = AppliedEntry(self._world.now, keyspace.revision, state)
 
-        with (
-            patch.object(Applier, "__init__", initialized),
-            patch.object(Keyspace, "end_txn", ended),
-            patch.object(Applier, "finish_entry", finished),
-        ):
-            yield
+        keyspace.on_revision = on_revision
+        member.consensus.entry_applier.after_entry.subscribe(AfterEntryPhase.OBSERVE, after_entry)
 
     def entry_at(self, history: History, index: int) -> AppliedEntry | None:
         """Returns the entry at `index` of a history; None if no member has applied it."""

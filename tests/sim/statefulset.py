@@ -182,7 +182,9 @@ class StatefulSetRun(ClusterTestbed):
         self.world.call_later(self.world.rng.expovariate(1 / 3), self.restart_later, name)
 
 
-SIMULATION: Final = Simulation("tests.sim.statefulset", StatefulSetRun, {}, {})
+SIMULATION: Final = Simulation(
+    "tests.sim.statefulset", StatefulSetRun, {}, {}, ("deleted volumes",)
+)
 
 if __name__ == "__main__":
     from tests.sim import statefulset  # worker processes cannot import `__main__`

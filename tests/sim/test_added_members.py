@@ -4,11 +4,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from rusd import is_compiled
 from rusd.pb.rpc_pb2 import MemberAddRequest
 from tests.sim.testbed import ClusterTestbed, DiskImage, initial_cluster, peer_url
-
-pytestmark = pytest.mark.skipif(is_compiled(), reason="runs are identical in the compiled build")
 
 _ALL = initial_cluster(("m1", "m2", "m3"))
 _EXISTING = "--initial-cluster-state=existing"

@@ -21,6 +21,7 @@ from rusd.mvcc.execution.txn import WriteOutcome, WriteResult
 from rusd.mvcc.store.backend import scan, scan_prefix
 from rusd.mvcc.store.hashing import hash_history
 from rusd.mvcc.store.keyspace import Keyspace
+from rusd.mvcc.store.limits import KEYSPACE_LIMITS, KeyspaceLimits
 from rusd.mvcc.store.metadata import ConsistentIndex
 from rusd.pb.auth_pb2 import Permission
 from rusd.pb.membership_pb2 import Resolution
@@ -47,7 +48,7 @@ from rusd.pb.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
-from rusd.runtime import replicated_rules as rules
+from rusd.runtime.replicated_rules import KeyCountRules
 from rusd.runtime.steps import Steps, run_to_completion
 from rusd.statemachine.alarms import NoSpaceError
 from rusd.statemachine.apply import Applier, InternalError, RequestHandler
@@ -55,6 +56,7 @@ from rusd.statemachine.entry import EntryRequest, RequestKind, encode, encode_id
 from rusd.statemachine.lessor import ROW_PREFIX, LeaseExpireRequest, Lessor
 from rusd.statemachine.membership import Membership
 from rusd.storage.engine import Engine
+from tests.sim.marks import plants_bug
 from tests.support.mvcc.keyspace_harness import fresh_directory
 from tests.support.mvcc.prefix_quota_recount import tracked_usage
 from tests.support.prefix_quota_requests import if_exists
@@ -75,8 +77,9 @@ class InjectedError(Exception):
 class StandaloneStateMachine:
     """One member's state machine, with its own database."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, limits: KeyspaceLimits = KEYSPACE_LIMITS) -> None:
         self.directory = directory
+        self._limits = limits
         self.open()
 
     def open(self) -> None:
@@ -84,7 +87,7 @@ class StandaloneStateMachine:
         state = self.engine.tables.state
         lessor = Lessor(lambda: 0.0)
         lessor.load(scan_prefix(state, ROW_PREFIX))
-        keyspace = Keyspace(self.engine.tables, lessor)
+        keyspace = Keyspace(self.engine.tables, lessor, limits=self._limits)
         keyspace.has_watchers = True
         membership = Membership.load(state)
         if membership is None:
@@ -291,12 +294,14 @@ def directory() -> Iterator[Path]:
     [pytest.param(10**6, 1, marks=pytest.mark.slow), (1, 5)],
     ids=["one step", "incremental"],
 )
+@plants_bug
 def test_exception_at_any_line_of_a_request_changes_no_state(
-    large: int, stride: int, directory: Path, monkeypatch: pytest.MonkeyPatch
+    large: int, stride: int, directory: Path
 ) -> None:
-    monkeypatch.setattr(rules, "MAX_SMALL_REQUEST_KEYS", large)
-    monkeypatch.setattr(rules, "STAGED_KEYS_PER_STEP", 2)
-    first, second, other = members = [StandaloneStateMachine(directory / name) for name in "abc"]
+    limits = KeyspaceLimits(KeyCountRules(max_small_request_keys=large, staged_keys_per_step=2))
+    first, second, other = members = [
+        StandaloneStateMachine(directory / name, limits) for name in "abc"
+    ]
     identity = RequestKind.IDENTITY, encode_identity(AuthIdentity("root", 99))
     before, after = (
         (RequestKind.PUT, PutRequest(key=key, value=b"1").SerializeToString())

@@ -6,7 +6,7 @@ from itertools import permutations
 
 import pytest
 
-from rusd import is_compiled
+from rusd.extensions.archive.limits import ARCHIVE_LIMITS
 from rusd.maintenance.diagnostics import DoctorCheck, run_checks
 from rusd.node.leadership.ranking import TransferReason
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, LeaseGrantRequest, MoveLeaderRequest
@@ -16,8 +16,6 @@ from tests.sim.gray_links import DELAYED, MTU_BLACK_HOLE, STUCK_CONNECTION, THRO
 from tests.sim.members import SimulatedMember
 from tests.sim.slowness import Slowness
 from tests.sim.testbed import ClusterTestbed
-
-pytestmark = pytest.mark.skipif(is_compiled(), reason="runs are identical in the compiled build")
 
 
 class LeadershipTestbed(ClusterTestbed):
@@ -61,7 +59,8 @@ class LeadershipTestbed(ClusterTestbed):
             self.sleep(1)
 
     def report(self, name: str, reason: TransferReason, is_present: Callable[[], bool]) -> None:
-        self.members[name].opened.consensus.leadership.register_problem(reason, is_present)
+        hold_s = ARCHIVE_LIMITS.transfer_hold_s if reason is TransferReason.ARCHIVE_ERRORS else 0.0
+        self.members[name].opened.consensus.leadership.register_problem(reason, is_present, hold_s)
 
     def is_leader(self, name: str) -> bool:
         return self.members[name].opened.consensus.replica.is_leader

@@ -5,12 +5,10 @@ Only an invariant violation counts, in a run that passes without the mutation.
 
 import pytest
 
-from rusd import is_compiled
 from tests.sim.core import mutations as core_mutations
+from tests.sim.marks import plants_bug
 from tests.sim.runner import find_violation
 from tests.sim.scripts import catalog
-
-pytestmark = pytest.mark.skipif(is_compiled(), reason="compiled functions cannot be changed")
 
 _MAX_CORE_SEEDS = 3000
 
@@ -20,6 +18,7 @@ def test_every_member_mutation_has_a_script() -> None:
 
 
 @pytest.mark.parametrize("mutation", core_mutations.MUTATIONS)
+@plants_bug
 def test_core_mutation_matches_the_source(mutation: str) -> None:
     with core_mutations.SIMULATION.mutated(mutation):
         pass
@@ -28,7 +27,11 @@ def test_core_mutation_matches_the_source(mutation: str) -> None:
 @pytest.mark.soak
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("mutation", core_mutations.MUTATIONS)
-def test_core_simulation_detects_mutation(mutation: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@plants_bug
+def test_core_simulation_detects_mutation(
+    mutation: str,
+    monkeypatch: pytest.MonkeyPatch,  # noqa: TID251 - part of the planted bug
+) -> None:
     # The simulation's checker must find the bug, even if the core would stop first.
     monkeypatch.setattr("rusd.raft.raw_node.check_invariants", lambda *_: None)
     simulation = core_mutations.SIMULATION

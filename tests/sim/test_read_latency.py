@@ -3,17 +3,13 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
-from unittest.mock import patch
 
 import pytest
 
-from rusd import is_compiled
 from rusd.raft.message import MessageKind
-from tests.sim.members import SimulatedMember
+from tests.sim.members import MemberSettings, SimulatedMember
 from tests.sim.runner import ignore_killed_coroutines
-from tests.sim.testbed import ClusterTestbed, Patch, join_flag
-
-pytestmark = pytest.mark.skipif(is_compiled(), reason="runs are identical in the compiled build")
+from tests.sim.testbed import ClusterTestbed, join_flag
 
 _READ_REPLICA = "m9"
 
@@ -21,8 +17,8 @@ _READ_REPLICA = "m9"
 class ReadTestbed(ClusterTestbed):
     """A cluster with a read replica and no faults."""
 
-    def patches(self) -> list[Patch]:
-        return []
+    def member_settings(self) -> MemberSettings:
+        return MemberSettings()
 
     def leader_and_follower(self) -> list[SimulatedMember]:
         members = self.members.values()
@@ -54,9 +50,9 @@ def running_cluster(voters: int, round_trip_s: float) -> Iterator[ReadTestbed]:
         for name in testbed.members:
             testbed.start(name)
         testbed.wait_for(lambda: all(x.is_serving for x in testbed.members.values()), "all serve")
-        with patch.object(testbed.network, "draw_latency", lambda: round_trip_s / 2):
-            testbed.sleep(1.0)
-            yield testbed
+        testbed.network.fixed_latency_s = round_trip_s / 2
+        testbed.sleep(1.0)
+        yield testbed
 
 
 @pytest.mark.parametrize(

@@ -5,11 +5,8 @@ from typing import Any
 
 import pytest
 
-from rusd import is_compiled
 from rusd.pb.rpc_pb2 import MemberRemoveRequest, RangeRequest, RangeResponse
 from tests.sim.testbed import ClusterTestbed, DiskImage, join_flag
-
-pytestmark = pytest.mark.skipif(is_compiled(), reason="runs are identical in the compiled build")
 
 _TIMEOUT_S = 60.0
 

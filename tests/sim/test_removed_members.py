@@ -1,12 +1,7 @@
 """A member that was removed while it was down exits only when two peers report that."""
 
-import pytest
-
-from rusd import is_compiled
 from rusd.pb.rpc_pb2 import MemberRemoveRequest
 from tests.sim.testbed import ClusterTestbed
-
-pytestmark = pytest.mark.skipif(is_compiled(), reason="runs are identical in the compiled build")
 
 
 def test_one_peers_report_of_a_removal_does_not_stop_a_member() -> None:

@@ -4,13 +4,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from rusd import is_compiled
 from rusd.membership.conflicts import plan_resolution
 from tests.sim.resolutions import SIMULATION, ResolutionRun
 from tests.sim.runner import find_violation
 from tests.sim.safety import serves
-
-pytestmark = pytest.mark.skipif(is_compiled(), reason="runs are identical in the compiled build")
 
 
 @pytest.mark.slow
@@ -85,15 +82,15 @@ def test_expired_decision_discards_nothing_and_can_be_repeated(run: ResolutionRu
 
 
 def test_member_that_lacks_its_own_sides_decision_ignores_the_opposite_one(
-    run: ResolutionRun, monkeypatch: pytest.MonkeyPatch
+    run: ResolutionRun,
 ) -> None:
     """m1 and m2 are chosen independently, and m2 has not replicated that to m3 yet."""
-    monkeypatch.setattr(run.members["m2"].opened.consensus.proposer, "propose", lambda *_: False)
     monitors = [run.members[name].opened.jobs.history_monitor for name in ("m1", "m2")]
     for name, monitor in zip(("m1", "m2"), monitors, strict=True):
         view = monitor._cluster_view
         assert view is not None
         run.members[name].machine.post(monitor._resolutions.decide, plan_resolution(view), view)
+    run.members["m2"].machine.post(monitors[1]._resolutions.stop)  # before it proposes
     run.sleep(0.01)
     run.crash("m1")
     run.start("m1")

@@ -2,12 +2,9 @@
 
 import pytest
 
-from rusd import is_compiled
 from tests.sim import disasters, matrix
 from tests.sim.matrix import CASES, EXHAUSTIVE_CASE_COUNT, DiskState, MatrixCase
 from tests.sim.runner import find_violation
-
-pytestmark = pytest.mark.skipif(is_compiled(), reason="runs are identical in the compiled build")
 
 _SAMPLE = (
     "m1 intact, m2 intact, m3 foreign",

@@ -2,13 +2,10 @@
 
 import pytest
 
-from rusd import is_compiled
 from tests.sim.cluster import SimulatedCluster
 from tests.sim.mutations import MUTATIONS
 from tests.sim.runner import ignore_killed_coroutines
 from tests.sim.scenarios import REQUIRED_EVENTS, SCENARIOS
-
-pytestmark = pytest.mark.skipif(is_compiled(), reason="runs are identical in the compiled build")
 
 _MAX_SEEDS = 10
 

@@ -5,14 +5,12 @@ Only an invariant violation exposes a bug. Any other exception shows a broken sc
 
 import pytest
 
-from rusd import is_compiled
+from tests.sim.marks import plants_bug
 from tests.sim.runner import find_violation
 from tests.sim.scripts.catalog import SIMULATION
 from tests.sim.scripts.cluster import ClusterScripts
 from tests.sim.scripts.script import script
 from tests.sim.violation import MissedSituationError
-
-pytestmark = pytest.mark.skipif(is_compiled(), reason="compiled functions cannot be changed")
 
 _SEEDS = (
     pytest.param(range(1), id="one seed"),
@@ -30,6 +28,7 @@ def test_script_reaches_its_situation_without_a_violation(scenario: str, seeds: 
 
 @pytest.mark.parametrize("seeds", _SEEDS)
 @pytest.mark.parametrize("mutation", SIMULATION.mutations)
+@plants_bug
 def test_script_exposes_mutation(mutation: str, seeds: range) -> None:
     for seed in seeds:
         print(f"replay: python -m tests.sim.scripts --mutation {mutation} --seed {seed} --trace")

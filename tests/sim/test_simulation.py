@@ -5,16 +5,15 @@ deterministic.
 import os
 import subprocess
 import sys
+from collections import Counter
 
 import pytest
 
-from rusd import is_compiled
 from tests.sim.cluster import SimulatedCluster
 from tests.sim.machines import Machine, World
+from tests.sim.marks import plants_bug
 from tests.sim.mutations import SIMULATION
-from tests.sim.runner import run_seeds
-
-pytestmark = pytest.mark.skipif(is_compiled(), reason="runs are identical in the compiled build")
+from tests.sim.runner import SeedReport, find_missing_events, run_seeds
 
 _SEED_COUNT = 24
 """Usually enough seeds for every fault to occur. `make soak` runs fresh seeds."""
@@ -26,7 +25,7 @@ _REQUIRED_EVENTS = (
     "gray failure",
     "lasting gray failures",
     "lasting slowness",
-    "prefetched rows",
+    "slow prefetches",
     "WAL reads",
     "isolate",
     "cut one way",
@@ -64,6 +63,13 @@ def test_cluster_invariants_hold_under_random_faults(
     assert not missing, f"never happened in {report.seeds} seeds: {missing}"
 
 
+def test_long_run_reports_a_fault_that_never_took_effect() -> None:
+    report = SeedReport(seeds=1000, counts=Counter(SIMULATION.required_events))
+    assert not find_missing_events(SIMULATION, report, first=0, processes=1)
+    del report.counts["slow reads"]
+    assert find_missing_events(SIMULATION, report, first=0, processes=1) == ["slow reads"]
+
+
 def test_blocked_event_loop_delays_only_its_own_events() -> None:
     world = World(0)
     machine = Machine(world, "m")
@@ -99,6 +105,7 @@ def test_seed_is_deterministic_across_hash_seeds() -> None:
 
 
 @pytest.mark.slow
+@plants_bug
 def test_failure_report_includes_working_replay_command() -> None:
     mutation = ("--mutation", "lagging-watchers-get-a-batch-twice")
     run = _run_simulator("--seeds", "0..4", "--processes", "1", *mutation)

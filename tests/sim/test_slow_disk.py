@@ -2,11 +2,8 @@
 
 import pytest
 
-from rusd import is_compiled
 from tests.sim.cluster import SimulatedCluster
 from tests.sim.members import SimulatedMember
-
-pytestmark = pytest.mark.skipif(is_compiled(), reason="runs are identical in the compiled build")
 
 _BASELINE_P99_S = 0.006
 """The p99 latency without disk stalls."""

@@ -5,7 +5,6 @@ from functools import partial
 
 import pytest
 
-from rusd import is_compiled
 from rusd.client import methods
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2 as pb
@@ -15,8 +14,6 @@ from tests.sim.gray_links import STUCK_CONNECTION, GrayFault
 from tests.sim.runner import ignore_killed_coroutines
 from tests.sim.standby import StandbyRun
 from tests.support.extensions import standby_of
-
-pytestmark = pytest.mark.skipif(is_compiled(), reason="steps are named after Python stack frames")
 
 _TIMEOUT_S = 300.0
 

@@ -2,11 +2,9 @@
 
 import pytest
 
-from rusd import is_compiled
+from tests.sim.marks import plants_bug
 from tests.sim.runner import find_violation
 from tests.sim.standby import SIMULATION
-
-pytestmark = pytest.mark.skipif(is_compiled(), reason="steps are named after Python stack frames")
 
 _MAX_SEEDS = 100
 
@@ -20,6 +18,7 @@ def test_switchover_keeps_one_primary_and_all_writes(scenario: str) -> None:
 @pytest.mark.soak
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("mutation", SIMULATION.mutations)
+@plants_bug
 def test_standby_simulation_detects_mutation(mutation: str) -> None:
     scenario = SIMULATION.mutations[mutation].scenario
     for seed in range(_MAX_SEEDS):

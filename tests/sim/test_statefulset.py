@@ -4,14 +4,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from rusd import is_compiled
 from rusd.membership.conflicts import ConflictVerdict
 from rusd.pb.rpc_pb2 import CORRUPT, AlarmRequest
 from tests.sim.safety import serves
 from tests.sim.statefulset import StatefulSetRun
 from tests.sim.testbed import client_url
-
-pytestmark = pytest.mark.skipif(is_compiled(), reason="runs are identical in the compiled build")
 
 
 @pytest.fixture

@@ -9,34 +9,29 @@ import hashlib
 import logging
 import shutil
 import tempfile
-from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
-from unittest.mock import patch
+from typing import Final, TypeVar
 
-from rusd.backup.process_pool import ProcessPool
-from rusd.backup.producer import OpenBackup
 from rusd.backup.reader import BackupReader
 from rusd.backup.restore import RevisionBump, restore
 from rusd.backup.writer import export
 from rusd.config import load
 from rusd.membership import control
-from rusd.node import log_truncation
 from rusd.node.identity import bootstrap_identity
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
-from rusd.raft.message import RaftConfig
-from rusd.server import consensus
-from rusd.storage import quarantine as divergence
-from rusd.storage import wal
-from rusd.storage.engine import Engine
 from rusd.wire.grpc import Status
 from tests.sim.archive import START_UNIX_TIME
 from tests.sim.machines import World
-from tests.sim.members import SimulatedLog, SimulatedMember, patch_monotonic_clock
+from tests.sim.members import (
+    SHORT_LOG_SETTINGS,
+    MemberSettings,
+    SimulatedLog,
+    SimulatedMember,
+)
 from tests.sim.network import SimulatedNetwork
 from tests.sim.runner import RunResult
 from tests.sim.safety import DataRecord, KeySequence, SafetyChecker, serves
@@ -44,24 +39,7 @@ from tests.sim.violation import MissedSituationError, ViolationError, require
 from tests.support.files import copy_consistently
 
 T = TypeVar("T")
-Patch = tuple[Any, str, Any]
-"""A module or class, the name of an attribute, and the value that it has during a run."""
 
-_SHORT_LOG_PATCHES: Final = (
-    (log_truncation, "_TRUNCATION_STEP_ENTRIES", 3),
-    (log_truncation, "_POINTS_IN_MEMORY", 1),
-    (log_truncation, "CATCH_UP_ENTRY_BYTES", 8 << 10),
-    (wal, "_SPAN_BYTES", 500),
-    (wal, "_READ_BYTES", 2000),
-    (consensus, "RaftConfig", partial(RaftConfig, max_inflight_bytes=32 << 10)),
-)
-"""Patches with which a member that lags by a few entries needs the WAL or a snapshot."""
-_PATCHES: Final = (
-    (wal, "SEGMENT_BYTES", 4 << 10),
-    (Engine, "size", lambda _: 0),
-    (ProcessPool, "start", lambda _, work: work()),  # a worker of a process pool cannot fork
-)
-"""Patches for every run. The WAL has several segments, and sizes are deterministic."""
 _BUG_LOG_FRAGMENTS: Final = (
     "Raft invariant violated",
     "an archive task failed",
@@ -117,7 +95,7 @@ def join_flag(*names: str) -> str:
 class ClusterTestbed:
     """The machines, network and trace of one run.
 
-    Subclasses implement `run_scenario`, and may override `patches`, `on_member_open` and
+    Subclasses implement `run_scenario`, and may override `member_settings`, `on_member_open` and
     `check_log_line`.
     """
 
@@ -131,7 +109,7 @@ class ClusterTestbed:
         self.members: dict[str, SimulatedMember] = {}
         self.retired: list[SimulatedMember] = []
         """The machines that a simulation has taken out of `members`."""
-        self.counts: Counter[str] = Counter()
+        self.counts = self.world.counts
         self.acknowledged_keys: set[bytes] = set()
         self.key_prefix = "k"
         self._write_count = 0
@@ -156,23 +134,9 @@ class ClusterTestbed:
     def run_scenario(self) -> None:
         raise NotImplementedError
 
-    def patches(self) -> list[Patch]:
-        """Returns the limits and functions of rusd that this simulation replaces."""
-        return [*_SHORT_LOG_PATCHES]
-
-    def slow_backup_patch(self, mean_delay_s: float) -> Patch:
-        """Returns a patch that lets the log advance just before and after a backup starts."""
-        start = OpenBackup.start
-        world = self.world
-
-        def start_slowly(backup: OpenBackup) -> None:
-            machine = world.current_machine
-            assert machine is not None
-            machine.sleep(world.rng.expovariate(1 / mean_delay_s))
-            start(backup)
-            machine.sleep(world.rng.expovariate(1 / mean_delay_s))
-
-        return OpenBackup, "start", start_slowly
+    def member_settings(self) -> MemberSettings:
+        """Returns the limits of this run's members. Each call must return the same."""
+        return SHORT_LOG_SETTINGS
 
     def on_member_open(self, simulated: SimulatedMember) -> None:
         """Starts checking a member that has opened its data.
@@ -199,15 +163,7 @@ class ClusterTestbed:
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Provides the directories and the patches that members need in simulated time."""
-        original_quarantine = divergence.move_to_quarantine
-
-        def quarantine(data: Path, wal_dir: str, now: float) -> Path:
-            directory = original_quarantine(data, wal_dir, now)
-            self.counts["quarantines"] += 1
-            self.checker.check_quarantine(data.name.partition(".")[0], directory)
-            return directory
-
+        """Provides the directories that members need, and closes the members afterwards."""
         ViolationError.first = None
         self.world.get_failure = lambda: ViolationError.first
         with ExitStack() as stack:
@@ -215,16 +171,9 @@ class ClusterTestbed:
                 prefix="rusd-sim-", dir=_tmpfs_directory(), ignore_cleanup_errors=True
             )
             self._directory = Path(stack.enter_context(directory))
-            stack.enter_context(patch_monotonic_clock(lambda: self.world.current_machine))
-            for owner, name, value in (
-                *_PATCHES,
-                *self.patches(),
-                (divergence, "move_to_quarantine", quarantine),
-            ):
-                stack.enter_context(patch.object(owner, name, value))
             # The last member's log handler would keep the whole run alive, with its open files.
             for name in ("rusd.wire", "rusd.tests"):
-                stack.enter_context(patch.object(logging.getLogger(name), "handlers", []))
+                stack.callback(_remove_log_handlers, name)
             try:
                 yield
             finally:
@@ -278,7 +227,19 @@ class ClusterTestbed:
         def log(level: str, text: str) -> None:
             self.check_log_line(member, level, text)
 
-        member = SimulatedMember(network, name, self._directory, [*own, *flags], SimulatedLog(log))
+        def on_quarantine(directory: Path) -> None:
+            self.counts["quarantines"] += 1
+            self.checker.check_quarantine(name, directory)
+
+        member = SimulatedMember(
+            network,
+            name,
+            self._directory,
+            [*own, *flags],
+            SimulatedLog(log),
+            self.member_settings(),
+            on_quarantine,
+        )
         member.on_open.append(self.on_member_open)
         self.members[name] = network.client_ports[port] = member
         self.checker.replace_disk(name, DataRecord())
@@ -499,6 +460,10 @@ def _describe(simulated: SimulatedMember) -> str:
         f" log to {raw.last_index}, commit {raw.commit}, applied"
         f" {member.consensus.replica.applied_index}, revision {member.storage.keyspace.revision}"
     )
+
+
+def _remove_log_handlers(name: str) -> None:
+    logging.getLogger(name).handlers.clear()
 
 
 def _tmpfs_directory() -> str | None:

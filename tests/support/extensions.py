@@ -21,10 +21,10 @@ def load_config(flags: Sequence[str]) -> Config:
     return select_extensions(load(flags, {}), EXTENSIONS)
 
 
-def create_extensions(config: Config, log: Logger, **parts: object) -> list[Extension]:
-    """Creates the extensions that are on. `parts` has a further argument for some, by name."""
+def create_extensions(config: Config, log: Logger, **parts: Sequence[object]) -> list[Extension]:
+    """Creates the extensions that are on. `parts` has further arguments for some, by name."""
     return [
-        resolve_name(EXTENSIONS[name])(config, log, *([parts[name]] if parts.get(name) else []))
+        resolve_name(EXTENSIONS[name])(config, log, *parts.get(name, ()))
         for name in config.extensions
     ]
 

@@ -9,6 +9,7 @@ import asyncio
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import replace
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -19,7 +20,7 @@ from unittest.mock import AsyncMock, patch
 import uvloop
 
 from rusd.membership.startup import StartupHooks, StartupProcedure
-from rusd.node.environment import Environment
+from rusd.node.environment import REAL_ENVIRONMENT, Environment
 from rusd.node.identity import MemberIdentity
 from rusd.node.proposer import ProposalLimits
 from rusd.pb.rpc_pb2 import LeaseGrantRequest, PutRequest, PutResponse, RangeResponse
@@ -165,7 +166,8 @@ class TrioMember(RunningMember):
 class Trio:
     """A three-member test cluster and its network, indexed by member ID."""
 
-    def __init__(self, limits: ProposalLimits) -> None:
+    def __init__(self, limits: ProposalLimits, environment: Environment) -> None:
+        self.environment = environment
         self._limits = limits
         self.members: dict[int, TrioMember] = {}
         self.member_rows = {
@@ -242,7 +244,8 @@ class Trio:
         async def listen(peers: PeerTransport) -> None:
             await peers.listen("127.0.0.1", port)
 
-        environment = Environment(
+        environment = replace(
+            self.environment,
             has_tick_timer=False,
             random=_NoElectionRandom(),
             create_peer_transport=partial(FaultyTransport, self),
@@ -370,7 +373,8 @@ async def _start_member(
         member = await TrioMember.open_at(
             directory,
             f"--initial-advertise-peer-urls={local.peerURLs[0]}",
-            environment=Environment(
+            environment=replace(
+                trio.environment,
                 has_tick_timer=False,
                 random=_NoElectionRandom(),
                 create_peer_transport=partial(FaultyTransport, trio),
@@ -410,13 +414,15 @@ async def wait_until_member_ready(leader: TrioMember, member: TrioMember) -> Non
 
 @asynccontextmanager
 async def running_trio(
-    directory: Path, limits: ProposalLimits | None = None
+    directory: Path,
+    limits: ProposalLimits | None = None,
+    environment: Environment = REAL_ENVIRONMENT,
 ) -> AsyncIterator[Trio]:
     """Runs three connected members with member 1 as the leader. Timeouts are long unless `limits`
     is given.
     """
     limits = limits or ProposalLimits(request_timeout_s=WAIT_TIMEOUT_S)
-    trio = Trio(limits)
+    trio = Trio(limits, environment)
     async with AsyncExitStack() as stack:
         stack.push_async_callback(_stop_all, trio)
         for id_ in MEMBER_IDS:

@@ -3,7 +3,7 @@ controls its lease clock.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -20,17 +20,18 @@ from rusd.runtime.log.stdlib_handler import standard_logger
 from rusd.server.member import Member, ShutdownCallbacks
 from rusd.server.services import Services
 from rusd.statemachine.entry import RequestKind
+from rusd.storage.wal import WAL_LIMITS
 from rusd.wire.grpc import Status
 from rusd.wire.limits import ServerLimits
 from rusd.wire.server import Server
 from rusd.wire.service import AuthIdentity, RequestHeaders, UnaryCall, UnaryMethod
 from tests.support.extensions import archiver_of, create_extensions, load_config, standby_of
 from tests.support.files import copy_consistently
+from tests.support.limits import SMALL_WAL
 from tests.support.methods import UNARY_METHODS
 
 if TYPE_CHECKING:
     from rusd.extensions.archive.archiver import Archiver
-    from rusd.extensions.archive.context import StoreOpener
     from rusd.extensions.audit.writer import AuditWriter
     from rusd.extensions.standby.controller import StandbyController
 
@@ -144,7 +145,7 @@ class RunningMember(Member):
         log: Logger | None = None,
         environment: Environment = REAL_ENVIRONMENT,
         audit_writer: "AuditWriter | None" = None,
-        open_store: "StoreOpener | None" = None,
+        archive_arguments: Sequence[object] = (),
         **open_options: Any,
     ) -> Self:
         """Opens a member in a new or existing data directory, with command-line flags.
@@ -156,7 +157,9 @@ class RunningMember(Member):
         failures = list[Exception]()
         ends = ShutdownCallbacks(failures.append, lambda: None)
         environment = replace(environment, lease_clock=clock)
-        extensions = create_extensions(config, log, audit=audit_writer, archive=open_store)
+        if environment.wal_limits is WAL_LIMITS:
+            environment = replace(environment, wal_limits=SMALL_WAL)
+        extensions = create_extensions(config, log, audit=[audit_writer], archive=archive_arguments)
         member = await cls.open(
             config,
             log,

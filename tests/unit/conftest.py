@@ -9,21 +9,9 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import uvloop
 
-from rusd.storage import wal
-
 if TYPE_CHECKING:
     from tests.support.dns_server import SrvZone
     from tests.support.inprocess_cluster import SharedTrio, Trio
-
-
-@pytest.fixture(scope="module", autouse=True)
-def _small_wal_segments() -> Iterator[None]:
-    """Shrinks WAL segments from 64 MiB to 1 MiB, because many tests create or copy a WAL."""
-    with pytest.MonkeyPatch.context() as patch:
-        # Not `setattr`, for which tests/support/compiled.py would skip every test. Compiled code
-        # reads this variable from the module's dictionary too.
-        patch.setitem(vars(wal), "SEGMENT_BYTES", 1 << 20)
-        yield
 
 
 @pytest.fixture(scope="module")

@@ -51,15 +51,12 @@ first use.
 """
 _TICK_S: Final = 1.0
 _PEER_CALL_TIMEOUT_S: Final = 2.0
-_MAX_BACKOFF_S: Final = 8.0
 _AGREEMENT_INTERVAL_S: Final = 5.0
 _INITIAL_FLAGS_TIMEOUT_S: Final = 10.0
 """How long a member waits for every voter to report its `--archive-*` flags before it enables
 archiving anyway. It waits because any voter may have an encryption key.
 """
-_PROBE_INTERVAL_S: Final = 60.0
 _MAX_STATUS_AGE_S: Final = 30.0
-_NEW_TIMELINE_INTERVAL_S: Final = 240.0
 _FLUSH_TIMEOUT_S: Final = 5.0
 """The time limit for archiving the remaining changes at shutdown. It is short because Docker kills
 a container 10 s after SIGTERM.
@@ -115,6 +112,7 @@ class Archiver:
         `keyring` is the result of `load_keyring`.
         """
         self._context = context
+        self._limits = context.limits
         self._peers = peers
         self._replica = context.replica
         self._log = context.log
@@ -152,7 +150,9 @@ class Archiver:
         peers.register_rpc_handler(PeerMethod.ARCHIVE_FLAGS, self._serve_flags)
         peers.register_rpc_handler(PeerMethod.ARCHIVE_STATUS, self._serve_status)
         leadership.register_problem(TransferReason.ARCHIVE_ACCESS, self._lacks_access)
-        leadership.register_problem(TransferReason.ARCHIVE_ERRORS, self._has_write_errors)
+        leadership.register_problem(
+            TransferReason.ARCHIVE_ERRORS, self._has_write_errors, self._limits.transfer_hold_s
+        )
         context.replicated_state.on_change.append(self._on_change)
         self._replica.on_leader_change.append(self._leader_or_settings_changed.set)
         context.role.on_change.append(self._leader_or_settings_changed.set)
@@ -207,7 +207,7 @@ class Archiver:
             except Exception as error:
                 self._status.failure = f"internal error: {error!r}"
                 self._log.error("an archive task failed; restarting it", error=error)
-                await asyncio.sleep(_MAX_BACKOFF_S)
+                await asyncio.sleep(self._limits.max_backoff_s)
 
     async def _wait_for_change(self, seconds: float) -> None:
         """Sleeps for `seconds`, but wakes up early if the Raft leader, the archive settings or the
@@ -233,7 +233,9 @@ class Archiver:
             return Archive(url=flags.url, failure=failure)
         if self._session is not None:
             self._session.update_status()
-        report = self._status.encode(self._now(), self._time(), self.counters.written_bytes)
+        report = self._status.encode(
+            self._now(), self._time(), self.counters.written_bytes, self._limits
+        )
         if not report.failure and self._now() - self._status_updated_at > _MAX_STATUS_AGE_S:
             report.failure = "this member has no contact with a leader that writes the archive"
         if not self._context.role.has_complete_copy:
@@ -406,7 +408,7 @@ class Archiver:
             await asyncio.sleep(
                 3 * _TICK_S
             )  # it may see a different store: first try a leader transfer
-        backoff = Backoff(_TICK_S / 4, _MAX_BACKOFF_S, self._context.environment.random)
+        backoff = Backoff(_TICK_S / 4, self._limits.max_backoff_s, self._context.environment.random)
         while True:
             started_at = self._now()
             try:
@@ -417,7 +419,7 @@ class Archiver:
                 await self._limit_new_timelines(str(error))
             except _WRITE_ERRORS as error:
                 self._status.failure = str(error) or type(error).__name__
-            if self._now() - started_at > 2 * _MAX_BACKOFF_S:
+            if self._now() - started_at > 2 * self._limits.max_backoff_s:
                 backoff.reset()
             await asyncio.sleep(next(backoff))
 
@@ -429,9 +431,12 @@ class Archiver:
         """
         started = self._timeline_start_times
         now = self._now()
-        if len(started) == started.maxlen and now - started[0] < 4 * _NEW_TIMELINE_INTERVAL_S:
+        if (
+            len(started) == started.maxlen
+            and now - started[0] < 4 * self._limits.new_timeline_interval_s
+        ):
             self._status.failure = reason
-            await asyncio.sleep(started[-1] + _NEW_TIMELINE_INTERVAL_S - now)
+            await asyncio.sleep(started[-1] + self._limits.new_timeline_interval_s - now)
 
     async def _run_session(self, settings: pb.Settings) -> None:
         try:
@@ -466,7 +471,7 @@ class Archiver:
         next_probe = -inf
         while True:
             if self._now() >= next_probe or self._status.failure or self._local_failure:
-                next_probe = self._now() + _PROBE_INTERVAL_S
+                next_probe = self._now() + self._limits.probe_interval_s
                 self._set_local_failure(await self._probe_store_access(settings))
             await asyncio.sleep(2 * _TICK_S)
 

@@ -11,6 +11,7 @@ from typing import Final, TypeVar
 from rusd.auth.store import AuthStore
 from rusd.extensions.archive.clock import CommitTimes
 from rusd.extensions.archive.errors import ArchiveError
+from rusd.extensions.archive.limits import ArchiveLimits
 from rusd.extensions.archive.objectstore.interface import ObjectStore, StoreError
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.node.environment import Environment
@@ -67,6 +68,7 @@ class ArchiveContext:
     commit_times: CommitTimes
     environment: Environment
     open_store: StoreOpener
+    limits: ArchiveLimits
     threads: Executor
     """A thread pool reserved for the archive, because a slow object store can block its threads for
     a long time.

@@ -10,6 +10,7 @@ from rusd.config import Config
 from rusd.extensions.archive.archiver import Archiver, import_leader_modules, load_keyring
 from rusd.extensions.archive.clock import CommitTimes
 from rusd.extensions.archive.context import ArchiveContext, ArchiveCounters, StoreOpener
+from rusd.extensions.archive.limits import ARCHIVE_LIMITS, ArchiveLimits
 from rusd.extensions.archive.metrics import archive_families
 from rusd.extensions.archive.objectstore import connect
 from rusd.extensions.archive.query_client import QueryClient
@@ -31,10 +32,15 @@ class ArchiveExtension(Extension):
     """Writes the cluster's archive, if it has one, and serves reads of past revisions from it."""
 
     def __init__(
-        self, config: Config, log: Logger, open_store: StoreOpener = connect.open_store
+        self,
+        config: Config,
+        log: Logger,
+        open_store: StoreOpener = connect.open_store,
+        limits: ArchiveLimits = ARCHIVE_LIMITS,
     ) -> None:
         super().__init__(config, log)
         self._open_store = open_store
+        self._limits = limits
         self._keyring = load_keyring(config)
         if self._keyring is not None:  # now, because an upgrade may replace the files
             with suppress(ImportError):  # the archiver reports missing packages
@@ -56,6 +62,7 @@ class ArchiveExtension(Extension):
             commit_times=CommitTimes(state.keyspace, environment.now),
             environment=environment,
             open_store=self._open_store,
+            limits=self._limits,
             threads=environment.create_executor(_THREADS, "archive"),
             temporary_dir=Path(config.data_dir, "member", "archive"),
             spool_limit_bytes=config.archive_spool,

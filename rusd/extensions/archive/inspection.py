@@ -15,7 +15,7 @@ from rusd.extensions.archive.catalog import (
 from rusd.extensions.archive.check import ChainChecker
 from rusd.extensions.archive.errors import ArchiveError
 from rusd.extensions.archive.layout import TimelineListing
-from rusd.extensions.archive.status import MAX_RECOVERY_POINT_AGE_S
+from rusd.extensions.archive.limits import ARCHIVE_LIMITS
 from rusd.pb.archive_pb2 import Header
 
 _MAX_CLOCK_ERROR_S: Final = 60.0
@@ -62,7 +62,7 @@ def inspect_timeline(catalog: Catalog, timeline: StoredTimeline, now: float) -> 
         stored = max(each.info.modified for each in listing.objects)
         age_s = now - min(newest.complete_until / 1000, stored + 1)
     failure = listing.unreadable_reason or result.failure
-    if not failure and age_s > MAX_RECOVERY_POINT_AGE_S:
+    if not failure and age_s > ARCHIVE_LIMITS.max_recovery_point_age_s:
         failure = "nothing has been archived for more than five minutes"
     elif not failure and age_s < -_MAX_CLOCK_ERROR_S:
         failure = "the newest point is in the future, so its age is unknown. Check this clock"
@@ -103,7 +103,7 @@ def check_deletable(catalog: Catalog, timeline: StoredTimeline, now: float) -> N
     written = max((each.info.modified for each in timeline.listing.objects), default=-inf)
     if timeline.header is not None:  # the store's clock may be behind
         written = max(written, timeline.header.clock_time / 1000)
-    if now - written < MAX_RECOVERY_POINT_AGE_S:
+    if now - written < ARCHIVE_LIMITS.max_recovery_point_age_s:
         raise ArchiveError(
             f"timeline {timeline.name} was written in the last five minutes, so its cluster may "
             "still be running"

@@ -46,25 +46,15 @@ from rusd.pb import archive_pb2 as pb
 from rusd.runtime.worker_process import WorkerProcess
 
 _CUT_INTERVAL_S: Final = 1.0
-# The initial and the maximum interval between the empty heartbeat segments that an idle cluster
-# writes, to prove that the archive is still up to date. The interval doubles after each heartbeat.
 _FIRST_HEARTBEAT_S = 2.0
-_HEARTBEAT_INTERVAL_S = 60.0
+"""The first interval between heartbeat segments. It doubles up to `heartbeat_interval_s`."""
 
-_CHECK_INTERVAL_S: Final = 30.0
-_MAX_CHECK_AGE_S: Final = 120.0
-"""If the leader has not verified the archive's objects for this long, new uploads no longer advance
-the reported recovery point.
-"""
-_RETENTION_INTERVAL_S: Final = 300.0
 _MIN_STABLE_CLOCK_S: Final = 600.0
 """How long the wall clock must have run without a forward jump before retention expires backups,
 unless the retention period is shorter. A clock that jumps ahead would make recent backups look
 expired.
 """
-_RETRY_INTERVAL_S: Final = 5.0
 _POLL_INTERVAL_S: Final = 0.05
-_MIN_DIGEST_INTERVAL_S = 60.0
 _MAX_DIGEST_INTERVAL_S = 3600.0
 _DIGEST_DUTY_CYCLE: Final = 0.002
 """The fraction of time that the leader aims to spend hashing its key-value state for `rusd archive
@@ -92,6 +82,7 @@ class ArchiveSession:
         session updates the caller's `status` object as it runs.
         """
         self._context = context
+        self._limits = context.limits
         self._client = client
         self._settings = settings
         self._clocks = clocks
@@ -194,7 +185,7 @@ class ArchiveSession:
                 if name == "retention" and name not in self._errors_by_task:
                     self._context.log.warn("the archive's retention failed", error=str(error))
                 self._errors_by_task[name] = str(error)
-                await asyncio.sleep(_RETRY_INTERVAL_S)
+                await asyncio.sleep(self._limits.retry_interval_s)
 
     # Status.
 
@@ -244,7 +235,7 @@ class ArchiveSession:
         elif checked is not None:
             gap = checked.failure or "history was compacted before it was archived"
             status.failure = "" if self._is_chain_intact else f"{gap}; taking a base backup"
-        is_checked = self._now() - self._checked_at <= _MAX_CHECK_AGE_S
+        is_checked = self._now() - self._checked_at <= self._limits.max_check_age_s
         if (
             self._is_chain_intact
             and is_checked
@@ -273,7 +264,7 @@ class ArchiveSession:
                 "Check that the credentials may delete objects",
             )
         ahead_s = self._writer.time_ms / 1000 - self._context.environment.time()
-        if ahead_s > _HEARTBEAT_INTERVAL_S and not self._clocks.skew:
+        if ahead_s > self._limits.heartbeat_interval_s and not self._clocks.skew:
             yield warning(
                 f"the archive's time labels are {ahead_s:.0f} s ahead of its clock, so a restore "
                 "to a recent time is refused until then",
@@ -299,7 +290,7 @@ class ArchiveSession:
             if self._writer.sequence != before:
                 has_changes = cut.upload.segment.header.content.size > 0
                 interval = _FIRST_HEARTBEAT_S if has_changes else 2 * interval
-                interval = min(interval, _HEARTBEAT_INTERVAL_S)
+                interval = min(interval, self._limits.heartbeat_interval_s)
                 heartbeat_due = started_at + interval
             self._first_segment_queued.set()
             if self._needs_base_backup or started_at >= self._next_base_backup_at:
@@ -310,7 +301,7 @@ class ArchiveSession:
         """Periodically hashes the member's keys, leases and auth data, and has the hash stored in
         the next segment. `rusd archive verify` compares a test restore with it.
         """
-        interval = _MIN_DIGEST_INTERVAL_S
+        interval = self._limits.min_digest_interval_s
         hashed = 0
         while True:
             await asyncio.sleep(interval)
@@ -324,13 +315,15 @@ class ArchiveSession:
                 self._writer.pending_digest = digest = await cut.digest
                 interval = (self._now() - started_at) / _DIGEST_DUTY_CYCLE
                 hashed = digest.index
-                interval = min(max(interval, _MIN_DIGEST_INTERVAL_S), _MAX_DIGEST_INTERVAL_S)
+                interval = min(
+                    max(interval, self._limits.min_digest_interval_s), _MAX_DIGEST_INTERVAL_S
+                )
 
     # Checks.
 
     async def _check_periodically(self) -> None:
         await self._check()
-        await asyncio.sleep(_CHECK_INTERVAL_S)
+        await asyncio.sleep(self._limits.check_interval_s)
 
     async def _check(self) -> None:
         """Verifies that the object store holds an unbroken chain up to the last segment that this
@@ -419,7 +412,7 @@ class ArchiveSession:
             revision=manifest.end.revision,
         )
         if not self._is_chain_intact:  # a store that loses objects gets one base backup per check
-            await asyncio.sleep(_CHECK_INTERVAL_S)
+            await asyncio.sleep(self._limits.check_interval_s)
 
     async def _run_test_restore(self) -> None:
         """Runs `rusd archive verify` in another process."""
@@ -461,7 +454,9 @@ class ArchiveSession:
         self._errors_by_task.pop("retention", None)
         if deleted:
             self._context.log.info("deleted old objects of the archive", objects=deleted)
-        await asyncio.sleep(max(_CUT_INTERVAL_S, min(_RETENTION_INTERVAL_S, keep or inf)))
+        await asyncio.sleep(
+            max(_CUT_INTERVAL_S, min(self._limits.retention_interval_s, keep or inf))
+        )
 
     def _list_timelines(self, store: ObjectStore) -> tuple[list[str], TimelineListing]:
         """Lists the whole archive. Returns the names of the other timelines that have not been
@@ -491,7 +486,9 @@ class ArchiveSession:
         gone = set(expired)
         listing.segments = [each for each in listing.segments if each.info.name not in gone]
         kept = [each.manifest.time for each in bases if each.manifest_object.info.name not in gone]
-        merged = merge_segments(store, self._keyring, listing, partial(self._delete, store))
+        merged = merge_segments(
+            store, self._keyring, listing, partial(self._delete, store), self._limits
+        )
         return min(kept, default=0) / 1000, len(expired) + merged
 
     def _delete(self, store: ObjectStore, names: list[str]) -> None:

@@ -16,16 +16,12 @@ from rusd.extensions.archive.catalog import OBJECT_ERRORS, BaseBackup, fetch_seg
 from rusd.extensions.archive.codec import Keyring
 from rusd.extensions.archive.envelope import read_segments
 from rusd.extensions.archive.layout import ArchiveObject, TimelineListing, segment_object_name
+from rusd.extensions.archive.limits import ArchiveLimits
 from rusd.extensions.archive.objectstore.interface import ObjectExistsError, ObjectStore
 
-_MAX_SEGMENTS_PER_MERGE: Final = 256
 _MAX_MERGED_BYTES: Final = 16 << 20
 """The size limit of a merged object, which is built in memory."""
 _MAX_MERGES_PER_PASS: Final = 256
-_UNMERGED_SEGMENTS: Final = 128
-"""How many of the newest segments are never merged. They keep their object names, so that a deposed
-leader's conditional put of the same name fails.
-"""
 
 
 def expired_objects(
@@ -55,6 +51,7 @@ def merge_segments(
     keyring: Keyring,
     listing: TimelineListing,
     delete: Callable[[list[str]], None],
+    limits: ArchiveLimits,
 ) -> int:
     """Merges runs of single-segment objects into one larger object each, and passes the originals'
     names to `delete`. Returns the number of deleted objects.
@@ -64,7 +61,7 @@ def merge_segments(
     """
     timeline = listing.timeline
     deleted = 0
-    newest = max((each.last for each in listing.segments), default=0) - _UNMERGED_SEGMENTS
+    newest = max((each.last for each in listing.segments), default=0) - limits.unmerged_segments
     singles: list[ArchiveObject] = []
     # A crash or a failed deletion may have left objects that are already merged.
     leftovers: defaultdict[ArchiveObject, list[ArchiveObject]] = defaultdict(list)
@@ -76,7 +73,7 @@ def merge_segments(
             leftovers[cover].append(listed)
         elif listed.last <= newest:
             singles.append(listed)
-    groups = islice(_groups_to_merge(singles), _MAX_MERGES_PER_PASS)
+    groups = islice(_groups_to_merge(singles, limits), _MAX_MERGES_PER_PASS)
     for merged, covered in chain(
         islice(leftovers.items(), _MAX_MERGES_PER_PASS),
         ((_merge(store, keyring, timeline, group), group) for group in groups),
@@ -87,7 +84,9 @@ def merge_segments(
     return deleted
 
 
-def _groups_to_merge(singles: Sequence[ArchiveObject]) -> Iterator[list[ArchiveObject]]:
+def _groups_to_merge(
+    singles: Sequence[ArchiveObject], limits: ArchiveLimits
+) -> Iterator[list[ArchiveObject]]:
     """Splits the single-segment objects `singles` into groups to merge: consecutive, and within the
     count and size limits. The last group is not yielded, because it may still grow.
     """
@@ -96,7 +95,7 @@ def _groups_to_merge(singles: Sequence[ArchiveObject]) -> Iterator[list[ArchiveO
     for listed in singles:
         if group and (
             listed.first != group[-1].last + 1
-            or len(group) == _MAX_SEGMENTS_PER_MERGE
+            or len(group) == limits.max_segments_per_merge
             or size + listed.info.size > _MAX_MERGED_BYTES
         ):
             if len(group) > 1:

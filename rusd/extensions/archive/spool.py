@@ -21,7 +21,6 @@ from rusd.extensions.archive.objectstore.interface import ObjectExistsError, Obj
 from rusd.runtime.backoff import Backoff
 
 _MIN_BACKOFF_S = 0.5
-_MAX_BACKOFF_S = 8.0
 
 
 @dataclass(slots=True)
@@ -93,7 +92,7 @@ class UploadSpool:
     async def run(self) -> None:
         """Uploads queued segments until it is canceled. Raises ConflictError and OSError."""
         counters = self._context.counters
-        backoff = Backoff(_MIN_BACKOFF_S, _MAX_BACKOFF_S)
+        backoff = Backoff(_MIN_BACKOFF_S, self._context.limits.max_backoff_s)
         while True:
             async with self._changed:
                 await self._changed.wait_for(lambda: self._queue)

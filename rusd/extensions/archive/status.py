@@ -2,14 +2,11 @@
 
 from dataclasses import dataclass
 from math import inf
-from typing import Final
 
+from rusd.extensions.archive.limits import ArchiveLimits
 from rusd.maintenance.archive_status import recovery_point_age
 from rusd.pb.archive_pb2 import Header
 from rusd.pb.overview_pb2 import Archive
-
-MAX_RECOVERY_POINT_AGE_S: Final = 300.0
-"""The archive is reported as failing once its newest restorable point is older than this."""
 
 
 @dataclass(slots=True)
@@ -56,7 +53,7 @@ class ArchiveStatus:
             self.index = header.end.index
             self.revision = header.end.revision
 
-    def encode(self, now: float, time: float, written_bytes: int) -> Archive:
+    def encode(self, now: float, time: float, written_bytes: int, limits: ArchiveLimits) -> Archive:
         """Returns the status as an `Archive` protobuf message. `now` and `time` are the current
         monotonic and Unix times, and `written_bytes` is how much this member has uploaded since it
         started.
@@ -65,7 +62,7 @@ class ArchiveStatus:
         failure = self.failure
         if not failure and self.test_restore_failed:
             failure = "the last test restore failed; run `rusd archive verify`"
-        elif not failure and age > MAX_RECOVERY_POINT_AGE_S:
+        elif not failure and age > limits.max_recovery_point_age_s:
             failure = "the newest restorable point is more than five minutes old"
         return Archive(
             recovery_point_age_ms=_milliseconds(age),

@@ -22,6 +22,7 @@ from rusd.extensions.archive.envelope import MAX_PAYLOAD_BYTES, SegmentRange, si
 from rusd.extensions.archive.errors import ArchiveError
 from rusd.extensions.archive.event_buffer import EncodedEvents, EventBuffer, StoredEvents
 from rusd.extensions.archive.event_encoding import decode_chunk, encode_events
+from rusd.extensions.archive.limits import ArchiveLimits
 from rusd.extensions.archive.payload import encode_changes, events_prefix
 from rusd.extensions.archive.spool import Upload, UploadSpool
 from rusd.mvcc.store.events import Record, read_records
@@ -32,19 +33,6 @@ from rusd.statemachine.revision_authors import latest_author_row
 
 T = TypeVar("T")
 
-_SEGMENT_BYTES: Final = 32 << 20
-"""The uncompressed size after which a large batch of changes is continued in another segment. A
-segment can exceed it by one compressed block.
-"""
-_MAX_BLOCK_BYTES: Final = 32 << 20
-_STEP_BYTES: Final = 1 << 20
-_STEP_ROWS: Final = 3000
-"""The number of database rows that the segment writer reads before it yields to the event loop.
-That takes a few milliseconds.
-
-With 500, each put takes a tenth more of the loop's time, because the write batches between two
-steps are smaller.
-"""
 _MAX_CAPTURED_BYTES: Final = 512 << 20
 """The maximum uncompressed size of the events that are buffered in memory for the next segment.
 Beyond it, the buffer is dropped and the events are read from the database instead.
@@ -255,9 +243,9 @@ class SegmentWriter:
         # 2. Encode it, in partial segments if it is large.
         payload = _PayloadBuilder()
         try:
-            changes = labels.encode(journal, header.start.revision)
+            changes = labels.encode(journal, header.start.revision, context.limits)
             async for block in _concat(events, self._compress_all(changes)):
-                if payload.raw_size > _SEGMENT_BYTES:
+                if payload.raw_size > context.limits.segment_bytes:
                     await self._append(self._partial_header(header), payload.take(), -inf)
                 payload.add(block)
             if writer is not None:
@@ -426,7 +414,7 @@ class SegmentWriter:
                     yield block
 
     async def _stored_blocks(self, records: Iterator[Record]) -> AsyncIterator[_CompressedBlock]:
-        for chunk in _encode_in_steps(records):
+        for chunk in _encode_in_steps(records, self._context.limits):
             for block in await self._context.run_in_thread(partial(self._compress_events, chunk)):
                 yield block
 
@@ -439,8 +427,8 @@ class SegmentWriter:
 
     def _compress_events(self, chunk: bytes | memoryview) -> list[_CompressedBlock]:
         parts: Iterable[bytes | memoryview] = [chunk] if len(chunk) else []
-        if len(chunk) > _MAX_BLOCK_BYTES:
-            parts = _encode_in_steps(decode_chunk(bytes(chunk)))
+        if len(chunk) > self._context.limits.max_block_bytes:
+            parts = _encode_in_steps(decode_chunk(bytes(chunk)), self._context.limits)
         return [self._compress(events_prefix(len(part)), part) for part in parts]
 
     def _compress(self, *parts: bytes | memoryview) -> _CompressedBlock:
@@ -481,7 +469,7 @@ class _JournalEncoder:
     """
 
     def encode(
-        self, journal: Iterator[JournalMark | StateChange], revision: int
+        self, journal: Iterator[JournalMark | StateChange], revision: int, limits: ArchiveLimits
     ) -> Iterator[bytes]:
         """Encodes the rows of `journal` as `Changes` messages. Yields the bytes produced so far,
         possibly none, after every few milliseconds of work, so that the event loop can run.
@@ -517,7 +505,7 @@ class _JournalEncoder:
                     parts.append(encode_changes(changes))
                     changes = pb.Changes()
                     is_labeled = True
-            if size > _STEP_BYTES or number % _STEP_ROWS == 0:
+            if size > limits.step_bytes or number % limits.step_rows == 0:
                 if changes.ByteSize():
                     parts.append(encode_changes(changes))
                 yield b"".join(parts)
@@ -529,14 +517,14 @@ class _JournalEncoder:
             yield b"".join(parts)
 
 
-def _encode_in_steps(records: Iterator[Record]) -> Iterator[bytes]:
-    """Encodes `records` in chunks of at most `_STEP_ROWS` events and about `_STEP_BYTES`."""
+def _encode_in_steps(records: Iterator[Record], limits: ArchiveLimits) -> Iterator[bytes]:
+    """Encodes `records` in chunks of at most `step_rows` events and about `step_bytes`."""
     step: list[Record] = []
     size = 0
     for record in records:
         step.append(record)
         size += len(record[2])
-        if size > _STEP_BYTES or len(step) == _STEP_ROWS:
+        if size > limits.step_bytes or len(step) == limits.step_rows:
             yield encode_events(step)
             step = []
             size = 0

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from concurrent.futures import Executor
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from rusd.config import Config
 from rusd.extensions.standby.circuit_breaker import CircuitBreaker
@@ -52,6 +52,19 @@ class _UpdateWaiter(InternalCaller):
     fail = reply
 
 
+@dataclass(frozen=True, slots=True)
+class SeedLimits:
+    """The limits of staging the source's snapshot. Only tests change them."""
+
+    max_chunk_items: int = 1000
+    """The most records or leases in a chunk. Merging that many blocks the event loop for about 10
+    ms.
+    """
+
+
+SEED_LIMITS: Final = SeedLimits()
+
+
 @dataclass
 class StandbyContext:
     """A member's components, and the state that the standby's jobs share."""
@@ -64,6 +77,7 @@ class StandbyContext:
     peers: PeerTransport
     leadership: LeadershipPolicy
     environment: Environment
+    seed_limits: SeedLimits
     log: Logger
     activity: str = ""
     """The long-running work that this member is doing, for `rusd standby status`."""

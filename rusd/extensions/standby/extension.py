@@ -7,7 +7,7 @@ from rusd.api.errors import status_of
 from rusd.api.rpc import Rpc
 from rusd.config import Config
 from rusd.extensions.standby.commands import StandbyCommands
-from rusd.extensions.standby.context import StandbyContext
+from rusd.extensions.standby.context import SEED_LIMITS, SeedLimits, StandbyContext
 from rusd.extensions.standby.controller import StandbyController
 from rusd.extensions.standby.metrics import standby_families
 from rusd.extensions.standby.monitor import check_source_before_bootstrap
@@ -23,8 +23,9 @@ from rusd.server.metrics.family import MetricFamily
 class StandbyExtension(Extension):
     """Lets the cluster follow another one, be followed, and switch roles with it."""
 
-    def __init__(self, config: Config, log: Logger) -> None:
+    def __init__(self, config: Config, log: Logger, limits: SeedLimits = SEED_LIMITS) -> None:
         super().__init__(config, log)
+        self._limits = limits
         if config.standby_of:  # now, because an upgrade may replace the files
             configure_grpc()
             import_module("rusd.client.asyncio_runtime")
@@ -44,6 +45,7 @@ class StandbyExtension(Extension):
             peers=node.peers,
             leadership=node.leadership,
             environment=environment,
+            seed_limits=self._limits,
             log=self.log,
         )
         self.controller = StandbyController(

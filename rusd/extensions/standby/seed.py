@@ -30,10 +30,6 @@ from rusd.pb import standby_pb2 as pb
 from rusd.pb.kv_pb2 import Event, KeyValue
 from rusd.runtime.steps import batched
 
-_MAX_CHUNK_ITEMS: Final = 1000
-"""The most records or leases in a chunk. Merging that many blocks the event loop for
-about 10 ms.
-"""
 _MAX_CHUNK_BYTES: Final = 1 << 20
 _FIRST_INFERRED_SUB_REVISION: Final = 1 << 31
 """Where the sub-revisions of inferred deletes start, beyond those of any real transaction."""
@@ -73,8 +69,8 @@ async def _stage(context: StandbyContext, state: pb.State, source: Observation, 
         stager = _Stager(context, state)
         await stager.stage(pb.Chunk(auth=await context.run_in_thread(partial(read_auth, snapshot))))
         leases = await context.run_in_thread(lambda: [(x.ID, x.TTL) for x in snapshot.leases()])
-        for first in range(0, len(leases), _MAX_CHUNK_ITEMS):
-            ttls = dict(leases[first : first + _MAX_CHUNK_ITEMS])
+        for first in range(0, len(leases), context.seed_limits.max_chunk_items):
+            ttls = dict(leases[first : first + context.seed_limits.max_chunk_items])
             await stager.stage(pb.Chunk(leases=pb.Leases(ttls=ttls)))
         # The true revisions of these deletes are compacted, and so will be the one given here.
         copied = keyspace.revision
@@ -133,7 +129,10 @@ class _Stager:
         for record in records:
             self._records.append(record)
             self._size += record.ByteSize()
-            if len(self._records) >= _MAX_CHUNK_ITEMS or self._size >= _MAX_CHUNK_BYTES:
+            if (
+                len(self._records) >= self._context.seed_limits.max_chunk_items
+                or self._size >= _MAX_CHUNK_BYTES
+            ):
                 await self.flush()
 
     async def flush(self) -> None:
@@ -209,7 +208,7 @@ async def _find_deleted_keys(
         raise _conflict(f"the key written at revision {min(differing.values())} differs")
     deleted: list[bytes] = []
     live = keyspace.live_keys(b"", None)
-    for keys in batched(live, 10 * _MAX_CHUNK_ITEMS):
+    for keys in batched(live, 10 * context.seed_limits.max_chunk_items):
         deleted += [key for key in keys if key not in known]
         await asyncio.sleep(0)
     if deleted and compacted <= copied:

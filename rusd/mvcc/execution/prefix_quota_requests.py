@@ -49,11 +49,15 @@ def preview_quota(keyspace: Keyspace, quota: PrefixQuota) -> Steps[PrefixQuotaAc
     """Counts the keys of a quota without setting it. It may miss writes between the steps."""
     account = PrefixQuotaAccount(quota, keyspace.quotas.prefixes)
     while account.uncounted_from is not None:
-        keyspace.quotas.count_more(account, keyspace.state.keys, rules.QUOTA_KEYS_PER_COUNT)
+        keyspace.quotas.count_more(
+            account, keyspace.state.keys, keyspace.limits.rules.quota_keys_per_count
+        )
         yield None
     return account
 
 
 def _count(keyspace: Keyspace, account: PrefixQuotaAccount) -> None:
-    keyspace.quotas.count_more(account, keyspace.state.keys, rules.QUOTA_KEYS_PER_COUNT)
+    keyspace.quotas.count_more(
+        account, keyspace.state.keys, keyspace.limits.rules.quota_keys_per_count
+    )
     keyspace.set_state_row(UNCOUNTED_ROW_PREFIX + account.prefix, account.uncounted_from)

@@ -9,7 +9,6 @@ from rusd.mvcc.store.encoding import u64_at
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.mvcc.store.state import MAX_CACHE_MISSES_PER_BATCH
 from rusd.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
-from rusd.runtime import replicated_rules as rules
 
 _MAX_VISITED_KEYS: Final = 20_000
 """Limits the keys of ranges that one `ReadSet` looks up, plus the operations that it parses."""
@@ -23,6 +22,7 @@ class ReadSet:
     def __init__(self, keyspace: Keyspace, *, builds_responses: bool = True) -> None:
         self.keys: list[bytes] = []
         self._state = keyspace.state
+        self._rules = keyspace.limits.rules
         self._builds_responses = builds_responses
         self._remaining_visits = _MAX_VISITED_KEYS
 
@@ -59,7 +59,7 @@ class ReadSet:
         if plan.value_scans:
             for compare in plan.compares:
                 if compare.target == Compare.VALUE:
-                    self._add_range(compare, 0, rules.MAX_SMALL_REQUEST_KEYS)
+                    self._add_range(compare, 0, self._rules.max_small_request_keys)
         self._remaining_visits -= len(plan.compares) + len(plan.success) + len(plan.failure)
         if not plan.has_only_plain_puts:
             for kind, request in plan.success + plan.failure:
@@ -74,7 +74,7 @@ class ReadSet:
         elif not self._builds_responses:
             return
         elif kind == DELETE_RANGE and request.prev_kv:
-            self._add_range(request, 0, rules.MAX_SMALL_REQUEST_KEYS)
+            self._add_range(request, 0, self._rules.max_small_request_keys)
         elif kind == RANGE and not request.count_only:
             limit = max(0, request.limit)
             if request.sort_target == RangeRequest.VALUE:
@@ -82,7 +82,7 @@ class ReadSet:
             elif request.keys_only or (limit and sorts_or_filters(request)):
                 return  # it reads no values, or only those that it selects
             if not is_read_only:
-                self._add_range(request, limit, rules.MAX_SMALL_REQUEST_KEYS)
+                self._add_range(request, limit, self._rules.max_small_request_keys)
             else:
                 self._add_range(request, limit, MAX_CACHE_MISSES_PER_BATCH)
 

@@ -62,7 +62,7 @@ def apply_txn(keyspace: Keyspace, plan: TxnPlan) -> WriteOutcome:
     key_count = _total_keys(keyspace.state, plan.multi_key_requests)
     if (
         plan.reads_at_revision
-        or key_count > rules.MAX_SMALL_REQUEST_KEYS
+        or key_count > keyspace.limits.rules.max_small_request_keys
         or len(plan.value_scans) > rules.MAX_SMALL_TXN_SCANS
     ):
         return _execute(keyspace, plan, is_large=True)
@@ -71,7 +71,9 @@ def apply_txn(keyspace: Keyspace, plan: TxnPlan) -> WriteOutcome:
         return _execute(keyspace, plan, is_large=True)
     if not keyspace.has_room_for(key_count):
         return in_next_batch(partial(apply_small_txn, keyspace, plan))
-    size_as_keys = size * rules.MAX_SMALL_REQUEST_KEYS // rules.MAX_SMALL_TXN_SCANNED_BYTES
+    size_as_keys = (
+        size * keyspace.limits.rules.max_small_request_keys // rules.MAX_SMALL_TXN_SCANNED_BYTES
+    )
     keyspace.state.pending.visited_keys += key_count + size_as_keys
     return apply_small_txn(keyspace, plan)
 
@@ -103,7 +105,7 @@ def _execute(keyspace: Keyspace, plan: TxnPlan, *, is_large: bool) -> Steps[Writ
 def delete_range(keyspace: Keyspace, request: DeleteRangeRequest) -> WriteOutcome:
     """Applies a DeleteRangeRequest. Raises `ResponseDroppedError`."""
     key_count = count_keys_in(keyspace.state, request)
-    if key_count > rules.MAX_SMALL_REQUEST_KEYS:
+    if key_count > keyspace.limits.rules.max_small_request_keys:
         return _delete_large_range(keyspace, request)
     if key_count and not keyspace.has_room_for(key_count):
         return in_next_batch(partial(txn.delete_range, keyspace, request))
@@ -185,7 +187,7 @@ def _prepare_slow_operations(keyspace: Keyspace, branch: TxnBranch) -> Steps[Non
             keys_put_in_txn = sorted(key for key in put_keys if contains(bounds, key))
             if put_keys or deleted:
                 keys = [key for key in keys if key not in put_keys and key not in deleted]
-            if len(keys) > rules.MAX_UNPREPARED_KEYS:
+            if len(keys) > keyspace.limits.rules.max_unprepared_keys:
                 finish = yield from _stage_delete(keyspace, request, keys, keys_put_in_txn, changes)
             changes += len(keys) + len(keys_put_in_txn)
             put_keys.difference_update(keys_put_in_txn)
@@ -260,7 +262,9 @@ def _stage_delete(
         if request.prev_kv:
             read = txn.read_prev_kvs(keyspace, run, keyspace.responses.remaining_bytes)
             prev_kvs = yield from keyspace.responses.build_incrementally(read)
-        deletion = yield from stage_tombstones(keyspace.state, run, earlier_changes)
+        deletion = yield from stage_tombstones(
+            keyspace.state, run, earlier_changes, keyspace.limits.rules
+        )
         runs.append((deletion, prev_kvs))
         earlier_changes += len(run) + 1
         start = end

@@ -92,7 +92,7 @@ class BulkDelete:
 
 
 def stage_tombstones(
-    keyspace_state: KeyspaceState, keys: Iterable[bytes], sub: int
+    keyspace_state: KeyspaceState, keys: Iterable[bytes], sub: int, counts: rules.KeyCountRules
 ) -> Steps[BulkDelete]:
     """Prepares a bulk delete: incrementally writes the tombstones of `keys` at the next revision,
     which readers cannot see yet.
@@ -104,13 +104,13 @@ def stage_tombstones(
     live = keyspace_state.keys
     backend = keyspace_state.backend
     deletion = BulkDelete()
-    for step in batched(keys, rules.STAGED_KEYS_PER_STEP):
+    for step in batched(keys, counts.staged_keys_per_step):
         deletion.add(step, live.bisect_left(step[0]), live.bisect_right(step[-1]))
         batch = new_batch()
         keys_per_block = max(
             1,
             min(
-                rules.MAX_BLOCK_KEYS,
+                counts.max_block_keys,
                 len(step) * rules.MAX_BLOCK_KEY_BYTES // (sum(map(len, step)) + 1),
             ),
         )
@@ -147,7 +147,9 @@ def discard_staged_tombstones(keyspace_state: KeyspaceState) -> None:
     backend.write(batch)
 
 
-def sort_live_keys(keyspace_state: KeyspaceState, keys: set[bytes]) -> Steps[Iterable[bytes]]:
+def sort_live_keys(
+    keyspace_state: KeyspaceState, keys: set[bytes], counts: rules.KeyCountRules
+) -> Steps[Iterable[bytes]]:
     """Returns a large set of existing keys in sorted order, yielding to the event loop while it
     sorts.
     """
@@ -155,7 +157,7 @@ def sort_live_keys(keyspace_state: KeyspaceState, keys: set[bytes]) -> Steps[Ite
         # Filtering the sorted list of all live keys takes a tenth of the time of sorting.
         return filter(keys.__contains__, keyspace_state.keys)
     runs: deque[list[bytes]] = deque()
-    for run in batched(keys, rules.STAGED_KEYS_PER_STEP):
+    for run in batched(keys, counts.staged_keys_per_step):
         runs.append(sorted(run))
         yield None
     return (yield from merge_sorted_runs(runs))

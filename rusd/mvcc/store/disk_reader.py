@@ -47,15 +47,22 @@ class DiskReader:
         self._excess_s = self._slow_until = 0.0
         self._threads: Executor | None = None
         self._count_sleeps: Callable[[], int] | None = None
+        self._delay_read: Callable[[], None] | None = None
         self._sleeps_before: int | None = None
         self._next_batch = _Batch()
 
-    def start(self, threads: Executor, count_sleeps: Callable[[], int] | None = None) -> None:
+    def start(
+        self,
+        threads: Executor,
+        count_sleeps: Callable[[], int] | None = None,
+        delay_read: Callable[[], None] | None = None,
+    ) -> None:
         """Takes over a pool of `READ_THREADS` threads. Without one, the disk is never slow.
 
         `count_sleeps` tells how often the calling thread has slept in the kernel. With it, a read
-        that only waited for a busy CPU does not count as slow.
+        that only waited for a busy CPU does not count as slow. For `delay_read`, see `Environment`.
         """
+        self._delay_read = delay_read
         self._count_sleeps = count_sleeps
         self._threads = threads
 
@@ -82,6 +89,8 @@ class DiskReader:
 
     def _record(self, started_at: float) -> None:
         """Records that the event loop has been reading one row since `started_at`."""
+        if self._delay_read is not None:
+            self._delay_read()
         duration_s = self.now() - started_at
         self.total_s += duration_s
         count_sleeps = None if self._sleeps_before is None else self._count_sleeps
@@ -115,7 +124,7 @@ class DiskReader:
         The rows that could be read are also added to `values`. It pauses once before it starts,
         so that the fetches of one event loop iteration form a batch.
         """
-        if values is None:
+        if values is None and self._delay_read is None:
             rows = [row for row in rows if not is_in_memory(table, row)]
         if self._threads is None or not rows:
             return
@@ -139,7 +148,7 @@ class DiskReader:
         try:
             for share in batched(reads, (len(reads) + READ_THREADS - 1) // READ_THREADS):
                 if self._threads is not None:
-                    batch.jobs.append(self._threads.submit(_read_rows, share))
+                    batch.jobs.append(self._threads.submit(_read_rows, share, self._delay_read))
         except RuntimeError:
             # No thread could be started. Raising would undo a write on this member alone, and each
             # retry would leave another job in the pool's queue.
@@ -184,13 +193,15 @@ class _Batch:
                 job.cancel()  # or cancelled calls could fill the pool's queue
 
 
-def _read_rows(reads: list[_RowRead]) -> None:
+def _read_rows(reads: list[_RowRead], delay_read: Callable[[], None] | None) -> None:
     # `get_many` is rocksdict's only read that releases the GIL. One call reads all rows, because
     # regaining the GIL can take a whole event loop iteration.
     for table, group in groupby(reads, itemgetter(0)):
         wanted = list(group)
         with suppress(BackendError):  # the requests read the rows again
             found = get_many(table, [row for _, row, _ in wanted])
+            if delay_read is not None:
+                delay_read()
             for (_, row, values), value in zip(wanted, found, strict=True):
                 if value is not None and values is not None:
                     values[row] = value

@@ -24,17 +24,11 @@ from rocksdict import Rdict, WriteBatch
 
 from rusd.mvcc.store.backend import get, scan
 from rusd.mvcc.store.encoding import U64
+from rusd.mvcc.store.limits import KeyspaceLimits
 from rusd.mvcc.store.metadata import COMPACTED_ROW
 from rusd.mvcc.store.prefix_quotas import QUOTA_ROW_PREFIX
 
 JOURNAL_PREFIX: Final = b"journal/"
-_RETAINED_ENTRIES: Final = 250_000
-"""How many of the latest log entries the journal keeps records for, which takes a few MB.
-
-A new leader can continue the backup archive without a gap only if the archive lags by at most this
-many entries.
-"""
-_TRUNCATION_STEP_ENTRIES: Final = 4096
 _JOURNALED_PREFIXES: Final = (b"lease/", b"auth/", b"writer/", QUOTA_ROW_PREFIX, COMPACTED_ROW)
 """Name prefixes of the state table rows whose changes are journaled for backups: leases, auth,
 revision authors, prefix quotas and the compacted revision.
@@ -82,10 +76,11 @@ class Journal:
     The records go into the same RocksDB write batch as the entry's changes.
     """
 
-    def __init__(self, last: JournalMark | None) -> None:
+    def __init__(self, last: JournalMark | None, limits: KeyspaceLimits) -> None:
         """Continues the journal after `last`, the record of the last applied log entry. None starts
         a new journal.
         """
+        self._limits = limits
         self._checksum = 0 if last is None else last.checksum
 
     def add_change(
@@ -111,10 +106,11 @@ class Journal:
             _entry_key_prefix(index) + _MARK_SUFFIX,
             _MARK_VALUE_STRUCT.pack(revision, self._checksum),
         )
-        if index % _TRUNCATION_STEP_ENTRIES == 0 and index > _RETAINED_ENTRIES:
-            end = index - _RETAINED_ENTRIES
+        limits = self._limits
+        if index % limits.journal_step_entries == 0 and index > limits.journal_entries:
+            end = index - limits.journal_entries
             batch.delete_range(
-                _entry_key_prefix(max(0, end - _TRUNCATION_STEP_ENTRIES)), _entry_key_prefix(end)
+                _entry_key_prefix(max(0, end - limits.journal_step_entries)), _entry_key_prefix(end)
             )
 
 

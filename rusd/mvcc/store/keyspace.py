@@ -47,6 +47,7 @@ from rusd.mvcc.store.errors import (
 from rusd.mvcc.store.events import read_bulk_delete
 from rusd.mvcc.store.journal import Journal, delete_journal
 from rusd.mvcc.store.key_index import key_cost, total_key_cost
+from rusd.mvcc.store.limits import KEYSPACE_LIMITS, KeyspaceLimits
 from rusd.mvcc.store.metadata import (
     COMPACTED_ROW,
     CONSISTENT_INDEX_ROW,
@@ -173,7 +174,9 @@ class Keyspace:
         leases: LeaseIndex,
         cache_bytes: int | None = None,
         now: Callable[[], float] = monotonic,
+        limits: KeyspaceLimits = KEYSPACE_LIMITS,
     ) -> None:
+        self.limits = limits
         memory = plan_memory()
         if cache_bytes is None:
             cache_bytes = memory.value_cache_bytes
@@ -196,6 +199,8 @@ class Keyspace:
         self.undelivered_txns: list[TxnChanges] = []
         """Transactions not yet passed to the watchers. Collected only while `has_watchers`."""
         self.has_watchers = False
+        self.on_revision: Callable[[], None] | None = None
+        """Lets a checker see the state after each new revision, also within a log entry."""
         self.change_capture: ChangeCapture | None = None
         """Receives a copy of every put and delete event while this member writes the backup
         archive; otherwise None.
@@ -308,7 +313,7 @@ class Keyspace:
         pending = self.state.pending
         batch_keys = max(len(pending.changed_keys) + key_count, pending.visited_keys)
         return (
-            batch_keys <= rules.MAX_SMALL_REQUEST_KEYS
+            batch_keys <= self.limits.rules.max_small_request_keys
             and pending.copied_bytes <= rules.MAX_COPIED_BYTES
         )
 
@@ -527,8 +532,8 @@ class Keyspace:
         """
         ordered: Iterable[bytes] = keys
         if isinstance(keys, set):
-            ordered = yield from sort_live_keys(self.state, keys)
-        return (yield from stage_tombstones(self.state, ordered, 0))
+            ordered = yield from sort_live_keys(self.state, keys, self.limits.rules)
+        return (yield from stage_tombstones(self.state, ordered, 0, self.limits.rules))
 
     def discard_staged_deletes(self) -> None:
         """Removes what a failed or interrupted request has prepared for `bulk_delete`."""
@@ -592,6 +597,8 @@ class Keyspace:
             elif pending.changes:
                 self.undelivered_txns.append((revision, pending.changes))
             pending.begin_txn(revision + 1)
+            if self.on_revision is not None:
+                self.on_revision()
         return state.revision
 
     def compact(self, revision: int) -> None:

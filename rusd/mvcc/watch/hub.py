@@ -47,22 +47,12 @@ from rusd.mvcc.watch.watch_events import (
 )
 from rusd.runtime.steps import Steps, Task, in_loop_shares, run_to_completion
 
-# The sizes without Final are lowered by the simulation, also where it is compiled.
-_WATCHERS_PER_STEP = 256
-"""How many watchers get their events between two checks of whether to yield to the event loop."""
 _REMOVED_REVISION: Final = 1 << 64
 """The `next_revision` of a removed watcher, which makes a delivery in progress skip it."""
 _MAX_GROUP_LOOKUPS: Final = 2000
 """The most lookups spent on finding the watched key ranges that a batch of events affects.
 
 Beyond it, every watched range is checked instead, which can be done incrementally.
-"""
-_MAX_QUEUED_BYTES = 16 << 20
-"""The most bytes of events that may queue up while an earlier batch is still being sent to
-watchers.
-
-Beyond it, the remaining watchers of that batch become unsynced, which ends its delivery quickly.
-Beyond twice as much, the queue is dropped, and all watchers catch up from the backend.
 """
 _DRAIN_TIMEOUT_S: Final = 2.0
 """A watcher is slow if its stream is congested this long after the watcher was last synced. One
@@ -72,7 +62,7 @@ large response congests any stream for a while.
 _MAX_MULTICAST_BYTES: Final = 1024
 """The largest chunk of events that is sent to many watchers of one stream in a single call.
 
-Backpressure is checked only once for up to `_WATCHERS_PER_STEP` copies, so the chunk must be small.
+Backpressure is checked only once for up to `watchers_per_step` copies, so the chunk must be small.
 """
 _IS_CONGESTED: Final = attrgetter("congested")
 _GET_NEXT_REVISION: Final = attrgetter("next_revision")
@@ -149,6 +139,7 @@ class WatchHub:
     def __init__(self, keyspace: Keyspace, now: Callable[[], float] = monotonic) -> None:
         """`now` is a monotonic clock in seconds, which bounds the time slices."""
         self._keyspace = keyspace
+        self._limits = keyspace.limits
         self._now = now
         self._loop = asyncio.get_running_loop()
         self._watcher_count = 0
@@ -371,7 +362,7 @@ class WatchHub:
                 self._queued_bytes += sum(
                     CHANGE_OVERHEAD_BYTES + len(event) for _, event, _ in changes
                 )
-        if self._queued_bytes > 2 * _MAX_QUEUED_BYTES:
+        if self._queued_bytes > 2 * self._limits.max_queued_bytes:
             self._queued_txns = [(oldest_revision(self._queued_txns), DISCARDED_CHANGES)]
 
     def _broadcast_queued(self) -> None:
@@ -456,7 +447,9 @@ class WatchHub:
                         event_filter.prev_kv and self._keyspace.disk.is_slow
                     ):
                         chunks = batch.single_event_chunks(event_filter)
-                    elif self._queued_bytes > _MAX_QUEUED_BYTES or _are_congested(watchers):
+                    elif self._queued_bytes > self._limits.max_queued_bytes or _are_congested(
+                        watchers
+                    ):
                         # Encoding for them would delay all other watchers.
                         yield from batch.index_by_key()
                         if batch.may_affect(event_filter):
@@ -468,13 +461,13 @@ class WatchHub:
                     yield from self._mark_unsynced_in_steps(batch.first_revision, watchers)
                     continue
                 recipients = list(watchers) if chunks else []
-                while len(recipients) > _WATCHERS_PER_STEP:
-                    self._send_chunks(batch, chunks, recipients[:_WATCHERS_PER_STEP])
-                    del recipients[:_WATCHERS_PER_STEP]
+                while len(recipients) > self._limits.watchers_per_step:
+                    self._send_chunks(batch, chunks, recipients[: self._limits.watchers_per_step])
+                    del recipients[: self._limits.watchers_per_step]
                     yield None
                 self._send_chunks(batch, chunks, recipients)
                 served += 1 + len(recipients)
-            if served > _WATCHERS_PER_STEP:
+            if served > self._limits.watchers_per_step:
                 served = 0
                 yield None
 
@@ -547,8 +540,8 @@ class WatchHub:
 
     def _mark_unsynced_in_steps(self, revision: int, synced: Iterable[Watcher]) -> Steps[None]:
         watchers = list(synced)
-        for first in range(0, len(watchers), _WATCHERS_PER_STEP):
-            self._mark_unsynced(revision, watchers[first : first + _WATCHERS_PER_STEP])
+        for first in range(0, len(watchers), self._limits.watchers_per_step):
+            self._mark_unsynced(revision, watchers[first : first + self._limits.watchers_per_step])
             yield None
 
     def _mark_unsynced(self, revision: int, watchers: list[Watcher]) -> None:
@@ -638,7 +631,7 @@ class WatchHub:
         try:
             while queue:
                 started_at = self._now()
-                watchers = queue.take(_WATCHERS_PER_STEP)
+                watchers = queue.take(self._limits.watchers_per_step)
                 if watchers:
                     yield from self._sync_one_batch(watchers)
                 queue.charge(self._now() - started_at)

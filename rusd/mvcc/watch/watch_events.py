@@ -23,18 +23,6 @@ from rusd.mvcc.store.state import KeyChange
 from rusd.mvcc.store.tombstone_blocks import scan_events
 from rusd.runtime.steps import Steps, TimeSlice
 
-# The sizes without Final are lowered by the simulation, also where it is compiled.
-_MAX_CHUNK_BYTES = 512 << 10
-"""The target size of the events in one WatchResponse. A response ends with the first transaction
-that exceeds it.
-"""
-_MAX_PREV_KV_BYTES = 16 << 20
-"""How many bytes of events with previous values are encoded at once, if they can be split."""
-_MAX_RECENT_EVENTS_BYTES = 16 << 20
-_HISTORY_BATCH_REVISIONS = 512
-"""The number of revisions at which a batch of past events, kept for unsynced watchers to catch up
-from, is full.
-"""
 _HISTORY_BATCH_BYTES: Final = 1 << 20
 """The size at which a batch of past events, kept for unsynced watchers to catch up from, is full.
 
@@ -242,13 +230,14 @@ class EventBatch:
             yield from self.index_by_key()
             assert self._key_index is not None
             found = self._key_index.in_range(start, end)
+        limits = self._keyspace.limits
         chunks: list[EventChunk] = []
         parts: list[bytes] = []
         size = last_revision = prev_kv_bytes = fetched_end = 0
         for number, (revision, (_, event, replaced)) in enumerate(found):
             if not number % _CHANGES_PER_STEP:
                 yield None
-            if size > _MAX_CHUNK_BYTES and revision != last_revision:
+            if size > limits.max_chunk_bytes and revision != last_revision:
                 chunks.append(EventChunk(last_revision, b"".join(parts), len(parts) // 3))
                 parts = []
                 size = 0
@@ -257,7 +246,9 @@ class EventBatch:
                 continue
             if prev_kv and replaced != NO_REVISION:
                 max_bytes = self._keyspace.responses.max_txn_bytes
-                if prev_kv_bytes > (min(_MAX_PREV_KV_BYTES, max_bytes) if chunks else max_bytes):
+                if prev_kv_bytes > (
+                    min(limits.max_prev_kv_bytes, max_bytes) if chunks else max_bytes
+                ):
                     raise EventsTooLargeError(chunks)
                 if number >= fetched_end and self._keyspace.disk.is_slow:
                     # The sizes of the previous values are known only afterwards.
@@ -314,6 +305,7 @@ class EventHistory:
 
     def __init__(self, keyspace: Keyspace) -> None:
         self._keyspace = keyspace
+        self._limits = keyspace.limits
         self._newest_txns: list[InMemoryTxn] = []
         self._newest_bytes = 0
         self._newest_batch: EventBatch | None = None
@@ -350,7 +342,7 @@ class EventHistory:
             self.clear()
         self._next_revision = batch.last_revision + 1
         # A very large batch is not cached; it is read from the backend on demand.
-        if batch.size_bytes >= _MAX_RECENT_EVENTS_BYTES:
+        if batch.size_bytes >= self._limits.max_recent_events_bytes:
             self.clear()
             return
         if batch.size_bytes >= _HISTORY_BATCH_BYTES:
@@ -362,14 +354,14 @@ class EventHistory:
         self._newest_bytes += batch.size_bytes
         self._newest_batch = None
         if (
-            len(self._newest_txns) >= _HISTORY_BATCH_REVISIONS
+            len(self._newest_txns) >= self._limits.history_batch_revisions
             or self._newest_bytes >= _HISTORY_BATCH_BYTES
         ):
             self._append_recent(self._make_batch(self._newest_txns))
 
     def _append_recent(self, batch: EventBatch) -> None:
         """Adds a full batch to the cache of recent events, evicting the oldest batches to stay
-        within `_MAX_RECENT_EVENTS_BYTES`.
+        within `max_recent_events_bytes`.
 
         Also empties `_newest_txns`, in which the next batch accumulates.
         """
@@ -378,7 +370,7 @@ class EventHistory:
         self._newest_batch = None
         while (
             self._recent_batches
-            and self._recent_bytes + batch.size_bytes > _MAX_RECENT_EVENTS_BYTES
+            and self._recent_bytes + batch.size_bytes > self._limits.max_recent_events_bytes
         ):
             self._recent_bytes -= self._recent_batches.popleft().size_bytes
         self._recent_batches.append(batch)
@@ -436,7 +428,8 @@ class EventHistory:
         return EventBatch(self._keyspace, first, last, transactions)
 
     def _load_batch(self, first: int, last: int) -> Steps[EventBatch]:
-        last = min(first - first % _HISTORY_BATCH_REVISIONS + _HISTORY_BATCH_REVISIONS - 1, last)
+        revisions = self._limits.history_batch_revisions
+        last = min(first - first % revisions + revisions - 1, last)
         transactions: list[InMemoryTxn] = []
         size = 0
         time_slice = TimeSlice(self._keyspace.now)

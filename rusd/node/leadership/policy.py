@@ -1,7 +1,7 @@
 """Moves the leadership to a voter that would lead better.
 
 1. Once a second, the leader requests every voter's `FitnessReport`, and ranks the voters.
-2. A reason to prefer another voter must hold without interruption for the time in `_RULES`.
+2. A reason to prefer another voter must hold without interruption for its `hold_s`.
 3. The leader requests the reports again. If links matter, the voters first test theirs with four
    times the leader's traffic, because an idle link always seems better than a loaded one.
 4. It transfers the leadership. If its links keep the target from catching up, it steps down.
@@ -77,9 +77,8 @@ _RULES: Final = {
     # Longer than an election on the other cluster, and than a peer needs to notice an outage.
     TransferReason.STANDBY_SOURCE: _Rule("cannot reach the other cluster", 5.0),
     TransferReason.ARCHIVE_ACCESS: _Rule("cannot write the archive"),
-    # Longer than the archiver's backoff, so that the end of a general outage causes no transfer.
     # A follower only reads from the store, and so cannot tell when its writes would work again.
-    TransferReason.ARCHIVE_ERRORS: _Rule("cannot write the archive", 15.0, min_cooldown_s=3600.0),
+    TransferReason.ARCHIVE_ERRORS: _Rule("cannot write the archive", min_cooldown_s=3600.0),
     # Longer than the transport needs to replace a stuck connection.
     TransferReason.STALLED_LINKS: _Rule("reaches fewer voters than another", 6.0, needs_trial=True),
     TransferReason.PRIORITY: _Rule("has a lower --leader-priority", 10.0, needs_trial=True),
@@ -145,6 +144,7 @@ class LeadershipPolicy:
         self._loop = replica.loop
         self.on_priority_transfer: list[Callable[[], None]] = []
         """Callbacks that may propose a healthy leader's last entries before it yields."""
+        self._holds_s: dict[TransferReason, float] = {}
         self._problems: dict[TransferReason, Callable[[], object]] = {}
         self._latent_problems: dict[TransferReason, Callable[[], object]] = {}
         self._periodic = PeriodicTask(PROBE_INTERVAL_S, self._tick, run_at_start=True)
@@ -157,11 +157,14 @@ class LeadershipPolicy:
         peers.register_rpc_handler(PeerMethod.FITNESS, self._serve_report)
         replica.on_leader_change.append(self._on_leader_change)
 
-    def register_problem(self, reason: TransferReason, is_present: Callable[[], object]) -> None:
+    def register_problem(
+        self, reason: TransferReason, is_present: Callable[[], object], hold_s: float = 0.0
+    ) -> None:
         """Makes this member a worse leader while `is_present()` is true. It is called a few times
-        per second, also on a follower.
+        per second, also on a follower. A leader yields only once it has been true for `hold_s`.
         """
         self._problems[reason] = is_present
+        self._holds_s[reason] = hold_s
 
     def register_latent_problem(self, reason: TransferReason, is_due: Callable[[], object]) -> None:
         """While `is_due()` is true, a leader that has this problem does not yield to this member
@@ -324,7 +327,7 @@ class LeadershipPolicy:
         reason, target = choice
         if tenure.intent is None or tenure.intent.reason is not reason:
             tenure.intent = _Intent(reason, now)
-        hold_s = _RULES[reason].hold_s
+        hold_s = max(_RULES[reason].hold_s, self._holds_s.get(reason, 0.0))
         if tenure.reports[target].yielded_for == reason:
             hold_s = max(hold_s, _RELAPSE_HOLD_S)
         retry_at, _ = tenure.retries.get(reason, (-inf, None))

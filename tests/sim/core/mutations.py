@@ -186,4 +186,33 @@ SCENARIOS: Final[dict[str, dict[str, object]]] = {
     },
 }
 
-SIMULATION: Final = Simulation("tests.sim.core", CoreCluster, MUTATIONS, SCENARIOS)
+_REQUIRED_EVENTS: Final = (
+    "responses",
+    "compactions",
+    "configurations",
+    "crash",
+    "crash all",
+    "delayed",
+    "disk replaced",
+    "dropped",
+    "duplicated",
+    "failed syncs",
+    "follower reads",
+    "installed",
+    "isolate",
+    "one way",
+    "pause",
+    "removed",
+    "return after both",
+    "return after crash",
+    "return after in",
+    "slow disk",
+    "snapshots lost",
+    "split",
+    "failover",
+    "transfer",
+    "unknown outcomes",
+)
+SIMULATION: Final = Simulation(
+    "tests.sim.core", CoreCluster, MUTATIONS, SCENARIOS, _REQUIRED_EVENTS
+)

@@ -14,33 +14,6 @@ from tests.sim.runner import run_seeds
 _SEED_COUNT = 150
 """Enough seeds for every fault to occur, in a few seconds. `make soak` runs many more."""
 
-_REQUIRED_EVENTS = (
-    "responses",
-    "compactions",
-    "configurations",
-    "crash",
-    "crash all",
-    "delayed",
-    "disk replaced",
-    "dropped",
-    "duplicated",
-    "failed syncs",
-    "follower reads",
-    "installed",
-    "isolate",
-    "one way",
-    "pause",
-    "removed",
-    "return after both",
-    "return after crash",
-    "return after in",
-    "slow disk",
-    "snapshots lost",
-    "split",
-    "failover",
-    "transfer",
-    "unknown outcomes",
-)
 
 _REMOVED_LEADER = "the remaining member needed the vote of a leader that had removed itself"
 _UNKNOWN_REMOVAL = "a remaining member needed a vote from one that a peer knew to be removed"
@@ -77,7 +50,7 @@ def test_fresh_seeds_violate_no_invariant(
     with capsys.disabled():
         print(f"\nsimulation: seeds from {first}: {report}")
     assert not report.failures, str(report)
-    missing = [fault for fault in _REQUIRED_EVENTS if not report.counts[fault]]
+    missing = [fault for fault in SIMULATION.required_events if not report.counts[fault]]
     assert not missing, f"never happened in {report.seeds} seeds: {missing}"
 
 

@@ -1,17 +1,19 @@
 """The scripts for one cluster. They use the clients and the checks of `tests.sim.cluster`."""
 
+import shutil
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from itertools import count
 from math import inf
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any, Final
-from unittest.mock import patch
 
-from rusd.node.snapshot import staging
 from rusd.pb.quota_pb2 import PrefixQuota
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest
 from rusd.raft.message import Message, MessageKind
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
+from rusd.storage.wal import Wal
 from tests.sim.auth_clients import AuthWorkload
 from tests.sim.clients import KEYS, KVWorkload, LeaseWorkload, WatchWorkload
 from tests.sim.cluster import SimulatedCluster
@@ -224,10 +226,20 @@ class ClusterScripts(SimulatedCluster):
         self.wait_for(lambda: not old.opened.consensus.replica.is_leader, "the leader steps down")
         self._put(others[0])
         self._lag_behind_log(old, self._roles()[0])
-        wal = old.opened.storage.wal
+        is_recorded = False
+
+        def hang_after_snapshot_record() -> None:
+            nonlocal is_recorded
+            with TemporaryDirectory(dir=self._directory) as copy:
+                shutil.copytree(old.opened.storage.wal.directory, copy, dirs_exist_ok=True)
+                with closing(Wal(Path(copy), limits=old.settings.wal)) as wal:
+                    is_recorded = wal.snapshot.index > wal.last_index
+            if is_recorded:
+                old.machine.block()
+
+        old.machine.disk.after_fsync = hang_after_snapshot_record
         self.network.cut_links.clear()
-        with patch.object(staging, "set_current_database", lambda _: old.machine.block(inf)):
-            self.wait_for(lambda: wal.snapshot.index > wal.last_index, "the snapshot is recorded")
+        self.wait_for(lambda: is_recorded, "the snapshot is recorded")
         self.crash(old.name)
         self.start(old.name)
 

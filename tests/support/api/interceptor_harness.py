@@ -49,6 +49,7 @@ class InterceptorHarness:
             member.consensus.read_barrier,
             member.consensus.availability,
             self.dispatcher.requeue,
+            member.environment.now,
         )
         self.authenticator.register({x.path: x.access for x in member.services.rpcs.values()})
         self.interceptor = AdmissionInterceptor(

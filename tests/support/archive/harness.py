@@ -16,9 +16,11 @@ from click.testing import CliRunner, Result
 
 from rusd.cli.archive import archive as archive_command
 from rusd.extensions.archive import archiver, leader, spool
+from rusd.extensions.archive.limits import ArchiveLimits
 from rusd.extensions.archive.objectstore.directory import DirectoryStore
 from rusd.extensions.archive.objectstore.interface import ByteWriter, ObjectInfo, StoreError
 from rusd.maintenance.archive_status import recovery_point_age
+from rusd.mvcc.store.limits import KEYSPACE_LIMITS
 from rusd.node.environment import REAL_ENVIRONMENT
 from rusd.pb.overview_pb2 import Archive as Report
 from rusd.pb.rpc_pb2 import PutRequest
@@ -33,16 +35,11 @@ def shorten_archive_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shortens the archive's polling intervals, and keeps a slow machine from changing results."""
     for module, name, seconds in (
         (archiver, "_TICK_S", 0.02),
-        (archiver, "_MAX_BACKOFF_S", 0.1),
         (archiver, "_AGREEMENT_INTERVAL_S", 0.0),
         (archiver, "_FLUSH_TIMEOUT_S", WAIT_TIMEOUT_S),
         (leader, "_FIRST_HEARTBEAT_S", 60.0),
         (leader, "_CUT_INTERVAL_S", 0.02),
-        (leader, "_CHECK_INTERVAL_S", 0.1),
-        (leader, "_RETENTION_INTERVAL_S", 0.1),
-        (leader, "_RETRY_INTERVAL_S", 0.05),
         (spool, "_MIN_BACKOFF_S", 0.02),
-        (spool, "_MAX_BACKOFF_S", 0.05),
     ):
         monkeypatch.setattr(module, name, seconds)
 
@@ -73,6 +70,10 @@ class ArchiveHarness:
         self.root = root
         self.directory = root / "archive"
         self.url = f"file://{self.directory}"
+        self.limits = ArchiveLimits(
+            max_backoff_s=0.1, check_interval_s=0.1, retention_interval_s=0.1, retry_interval_s=0.05
+        )
+        self.keyspace_limits = KEYSPACE_LIMITS
         self.elapsed_s = 0.0
         """An offset that is added to all clocks, including the monotonic one."""
         self.member_error_s = self.store_error_s = 0.0
@@ -102,6 +103,7 @@ class ArchiveHarness:
             REAL_ENVIRONMENT,
             time=lambda: self.time() + self.member_error_s,
             now=self.now,
+            keyspace_limits=self.keyspace_limits,
         )
         url = [f"--archive-url={self.url}"] * has_url
         return running(
@@ -109,7 +111,10 @@ class ArchiveHarness:
             *url,
             *flags,
             environment=environment,
-            open_store=lambda _url, _retry_s, create: _FaultyDirectoryStore(self, create),
+            archive_arguments=[
+                lambda _url, _retry_s, create: _FaultyDirectoryStore(self, create),
+                self.limits,
+            ],
             **parts,
         )
 

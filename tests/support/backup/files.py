@@ -38,6 +38,7 @@ from rusd.statemachine.lessor import Lessor
 from rusd.storage.engine import Engine
 from rusd.storage.wal import Wal
 from tests.support.backup.bbolt.files import write_bbolt
+from tests.support.limits import SMALL_WAL
 from tests.support.mvcc.keyspace_harness import final_result
 from tests.support.node.snapshot.transferring import SnapshotPeer
 
@@ -119,7 +120,7 @@ def restore_snapshot(
 def recovered_applier(data: Path, wal: str = "") -> Iterator[Applier]:
     """Recovers the state machine from a data directory, as a starting member does."""
     engine = Engine(data / "member")
-    log = Wal(Path(wal) if wal else data / "member" / "wal")
+    log = Wal(Path(wal) if wal else data / "member" / "wal", limits=SMALL_WAL)
     lessor = Lessor(lambda: 0.0)
     applier, _ = recover(engine, log, lessor, None, Logger(outputs=()))
     try:

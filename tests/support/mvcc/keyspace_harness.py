@@ -17,6 +17,7 @@ from rusd.mvcc.store.compaction import compact_physically
 from rusd.mvcc.store.errors import KeyspaceError
 from rusd.mvcc.store.hashing import HashResult, hash_history, hash_keys
 from rusd.mvcc.store.keyspace import Keyspace
+from rusd.mvcc.store.limits import KEYSPACE_LIMITS, KeyspaceLimits
 from rusd.pb.rpc_pb2 import (
     DeleteRangeRequest,
     DeleteRangeResponse,
@@ -54,14 +55,20 @@ ResponseOrErrorType = Any
 class KeyspaceHarness:
     """A keyspace with its storage engine and lessor."""
 
-    def __init__(self, directory: Path, leases: tuple[int, ...] = (), cache: int = 1 << 20) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        leases: tuple[int, ...] = (),
+        cache: int = 1 << 20,
+        limits: KeyspaceLimits = KEYSPACE_LIMITS,
+    ) -> None:
         self.engine = Engine(directory)
         self.leases = Lessor(lambda: 0.0)
         for lease in leases:
             self.leases.grant(lease, 60, 1)
         self.leases.commit()
         # The clock is frozen, so that the steps of a scan do not depend on the machine's load.
-        self.keyspace = Keyspace(self.engine.tables, self.leases, cache, lambda: 0.0)
+        self.keyspace = Keyspace(self.engine.tables, self.leases, cache, lambda: 0.0, limits)
 
     def copy(self) -> "KeyspaceHarness":
         """Opens a checkpoint of this keyspace in a subdirectory."""
@@ -69,7 +76,7 @@ class KeyspaceHarness:
         directory = self.engine.path.parent / "copy"
         directory.mkdir()
         self.engine.checkpoint(directory / "keyspace")
-        return KeyspaceHarness(directory, tuple(self.leases.ids()))
+        return KeyspaceHarness(directory, tuple(self.leases.ids()), limits=self.keyspace.limits)
 
     def install_snapshot(self, other: "KeyspaceHarness") -> None:
         """Replaces this keyspace's state with that of `other`, like a snapshot, and closes

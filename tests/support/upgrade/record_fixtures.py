@@ -32,8 +32,8 @@ from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.quota_pb2 import PrefixQuota, QuotaDeleteRequest, QuotaListRequest
 from rusd.raft.confchange import ConfChange
 from rusd.raft.message import EntryKind
-from rusd.runtime import replicated_rules as rules
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
+from rusd.runtime.replicated_rules import KeyCountRules
 from rusd.statemachine.entry import RequestKind, decode
 from rusd.statemachine.membership import MemberChange
 from rusd.storage.datadir import wal_directory
@@ -204,7 +204,7 @@ def _try_call(member: Member, method: str, request: Any) -> bool:
 
 def _delete_many(member: Member) -> None:
     """Sets a quota on so many keys, and deletes them, that both are applied incrementally."""
-    count = max(rules.MAX_SMALL_REQUEST_KEYS, rules.QUOTA_KEYS_PER_COUNT) + 100
+    count = max(KeyCountRules().max_small_request_keys, KeyCountRules().quota_keys_per_count) + 100
     size = 100
     for start in range(0, count, size):
         puts = [rpc.PutRequest(key=b"many/%d" % each) for each in range(start, start + size)]

@@ -5,6 +5,7 @@ records the list.
 """
 
 from collections.abc import Iterator
+from dataclasses import asdict
 from typing import Any, Final
 
 from rusd.auth.store import AUTH_ENABLED_ROW, ROLE_PREFIX, USER_PREFIX
@@ -19,6 +20,7 @@ from rusd.mvcc.store.metadata import (
     REVISION_ROW,
 )
 from rusd.mvcc.store.prefix_quotas import QUOTA_ROW_PREFIX, UNCOUNTED_ROW_PREFIX
+from rusd.node.environment import REAL_ENVIRONMENT
 from rusd.node.snapshot.protocol import RefusalCode, SnapshotFrame
 from rusd.pb import (
     archive_pb2,
@@ -120,6 +122,8 @@ def vocabulary() -> Iterator[str]:
     for name, value in vars(replicated_rules).items():
         if name.isupper():
             yield f"rule {name} = {value!r}"
+    for name, value in asdict(REAL_ENVIRONMENT.keyspace_limits.rules).items():
+        yield f"rule {name.upper()} = {value!r}"
     messages = [each.DESCRIPTOR for each in STORED_MESSAGES]
     for module in (peer_pb2, membership_pb2, archive_pb2):
         messages += module.DESCRIPTOR.message_types_by_name.values()

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from rusd.api import authenticator, errors
+from rusd.api import errors
 from rusd.auth.simple_tokens import SimpleTokens, TokenRecord, secret_digest
 from rusd.auth.store import AuthIdentity
 from rusd.node.linearizable_read import ReadCallback
@@ -130,21 +130,15 @@ async def test_calls_are_not_authenticated_while_auth_is_disabled(tmp_path: Path
         assert await harness.call_once(DEFRAGMENT, {}) == errors.USER_EMPTY
 
 
-async def test_token_is_valid_until_it_expires(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    now = 0.0
-    monkeypatch.setattr(authenticator, "monotonic", lambda: now)
-
+async def test_token_is_valid_until_it_expires(tmp_path: Path) -> None:
     async with authenticating_member(tmp_path) as harness:
+        harness.authenticator._now = harness.clock
         metadata = {b"token": harness.log_in("both")}
         assert await harness.call_once(PUT, metadata) == b"both"
         for _ in range(3):
             harness.clock.now += TOKEN_TTL_S - 1
-            now += TOKEN_TTL_S - 1
             assert await harness.call_once(PUT, metadata) == b"both", "each use extends the TTL"
         harness.clock.now += TOKEN_TTL_S
-        now += TOKEN_TTL_S
         assert await harness.call_once(PUT, metadata) == errors.INVALID_AUTH_TOKEN
 
 

@@ -16,7 +16,7 @@ from rusd.pb.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
-from rusd.runtime import replicated_rules as rules
+from rusd.runtime.replicated_rules import KeyCountRules
 from tests.support.inprocess_cluster import Trio
 from tests.support.inprocess_member import ResponseRecorder, running, unary_call, until
 from tests.support.mvcc.slow_disk import SlowDisk
@@ -111,7 +111,7 @@ async def test_follower_loads_values_before_it_applies_an_entry(trio: Trio) -> N
         assert not disk.has_blocked
 
 
-@pytest.mark.parametrize("key_count", [1, rules.MAX_SMALL_REQUEST_KEYS + 1])
+@pytest.mark.parametrize("key_count", [1, KeyCountRules().max_small_request_keys + 1])
 async def test_follower_that_cannot_start_a_thread_applies_the_same(
     trio: Trio, monkeypatch: pytest.MonkeyPatch, key_count: int
 ) -> None:

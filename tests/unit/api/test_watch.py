@@ -12,8 +12,9 @@ import pytest
 import rusd.api.watch
 from rusd.api import errors
 from rusd.api.watch import WatchStream
+from rusd.mvcc.store.limits import KeyspaceLimits
 from rusd.mvcc.store.response_budget import ResponseBudget
-from rusd.mvcc.watch import hub as watch
+from rusd.node.environment import Environment
 from rusd.pb.kv_pb2 import Event
 from rusd.pb.rpc_pb2 import (
     DeleteRangeRequest,
@@ -72,8 +73,10 @@ class WatchServiceHarness:
 
 
 @asynccontextmanager
-async def watch_service(directory: Path, *flags: str) -> AsyncIterator[WatchServiceHarness]:
-    async with running(directory, *flags) as member:
+async def watch_service(
+    directory: Path, *flags: str, **options: Any
+) -> AsyncIterator[WatchServiceHarness]:
+    async with running(directory, *flags, **options) as member:
         harness = WatchServiceHarness(member)
         yield harness
         harness.stream.closed()
@@ -90,11 +93,11 @@ async def test_progress_response_waits_for_pending_events(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Even during a broadcast, no revision is reported before its events are delivered."""
-    monkeypatch.setattr(watch, "_WATCHERS_PER_STEP", 1)
     monkeypatch.setattr("rusd.runtime.steps.STEP_DURATION_S", 0.0)
     monkeypatch.setattr("rusd.runtime.steps.ITERATION_BUDGET_S", 0.0)
 
-    async with watch_service(tmp_path) as harness:
+    environment = Environment(keyspace_limits=KeyspaceLimits(watchers_per_step=1))
+    async with watch_service(tmp_path, environment=environment) as harness:
         for number in range(50):
             harness.create(key=b"%02d" % number, range_end=b"\x00", progress_notify=True)
         await harness.responses(50)

@@ -38,6 +38,7 @@ from rusd.storage.manifest import STATE_COLUMN_FAMILY, live_files
 from rusd.storage.quarantine import clear_corruption_mark, mark_corrupt, move_to_quarantine
 from rusd.storage.wal import Wal, read_past_corruption
 from rusd.storage.wal_dir import resolve_wal_directory
+from tests.support.limits import SMALL_WAL
 from tests.support.members import rusd_command
 from tests.support.storage.corruption import flip_bit, largest_file
 
@@ -67,7 +68,7 @@ class SalvageSource:
 
     def append_to_wal(self, *requests: tuple[int, Message], uncommitted: int = 0) -> None:
         """Appends entries to the WAL without applying them, one frame each."""
-        with closing(Wal(self.data / "member" / "wal")) as wal:
+        with closing(Wal(self.data / "member" / "wal", limits=SMALL_WAL)) as wal:
             last = self.index + len(requests) - uncommitted
             for kind, request in requests:
                 self.index += 1
@@ -120,7 +121,10 @@ class SalvageSource:
 def _build_source(data: Path, *, has_auth: bool = False) -> SalvageSource:
     random = Random(1)
     ensure_format(data)
-    with closing(Engine(data / "member")) as engine, closing(Wal(data / "member" / "wal")) as wal:
+    with (
+        closing(Engine(data / "member")) as engine,
+        closing(Wal(data / "member" / "wal", limits=SMALL_WAL)) as wal,
+    ):
         applier, _ = recover(engine, wal, Lessor(lambda: 0.0), IDENTITY, Logger(outputs=()))
         keyspace = applier.keyspace
 
@@ -318,7 +322,7 @@ def test_salvage_skips_corrupt_frames_only_if_the_tables_have_them(source: Salva
 
 
 def test_wal_entries_that_a_corrupt_frame_may_have_replaced_are_dropped(tmp_path: Path) -> None:
-    with closing(Wal(tmp_path)) as wal:
+    with closing(Wal(tmp_path, limits=SMALL_WAL)) as wal:
         wal.append([Entry(1, 1, b"kept"), Entry(1, 2, b"stale")], HardState(1, 0, 1))
         wal.append([Entry(2, 2, b"replacement")], HardState(2, 0, 1))
         wal.append([Entry(2, 3, b"later")], HardState(2, 0, 3))

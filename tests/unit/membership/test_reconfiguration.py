@@ -11,7 +11,6 @@ import pytest
 from rusd.membership.promotion import next_promotions
 from rusd.membership.reconfiguration import (
     _PROMOTE_ERRORS_BY_NAME,
-    HEALTH_INTERVAL_S,
     MAX_READ_REPLICAS,
     MembershipChanger,
 )
@@ -22,6 +21,7 @@ from rusd.node.errors import (
     TimedOutError,
     UnhealthyError,
 )
+from rusd.node.limits import REPLICATION_LIMITS
 from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import Member
@@ -59,7 +59,7 @@ class ChangerHarness:
     ) -> None:
         self.membership = Membership(77, 1, {each.ID: each for each in members})
         self.loop = asyncio.get_running_loop()
-        long_ago = self.loop.time() - HEALTH_INTERVAL_S - 1
+        long_ago = self.loop.time() - REPLICATION_LIMITS.health_interval_s - 1
         self.connected_since: dict[int, float] = {
             each.ID: long_ago for each in members if each.ID != 1
         }
@@ -165,7 +165,7 @@ async def test_membership_change_requires_a_connected_quorum(voters: int, down: 
         await cluster().reconfiguration.remove(voters)
 
 
-@pytest.mark.parametrize("ago", [0.0, HEALTH_INTERVAL_S - 2])
+@pytest.mark.parametrize("ago", [0.0, REPLICATION_LIMITS.health_interval_s - 2])
 async def test_recently_connected_voter_does_not_count_as_healthy(ago: float) -> None:
     cluster = ChangerHarness(member(1), member(2), member(3))
     cluster.connected_since[3] = cluster.loop.time() - ago

@@ -2,19 +2,15 @@
 
 from pathlib import Path
 
-import pytest
-
-from rusd.membership import repair
 from rusd.mvcc.store.errors import CorruptBackendError
+from rusd.node.environment import Environment
+from rusd.node.limits import ReplicationLimits
 from rusd.pb import membership_pb2 as pb
 from rusd.peers.protocol import PeerMethod
 from tests.support.inprocess_cluster import Trio, running_trio, stop_member
 from tests.support.inprocess_member import WAIT_TIMEOUT_S, until
 
-
-@pytest.fixture(autouse=True)
-def _without_waiting_period(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(repair, "HEALTH_INTERVAL_S", 0.0)
+_NO_WAITING_PERIOD = Environment(replication_limits=ReplicationLimits(health_interval_s=0.0))
 
 
 async def request_replacement(trio: Trio, id_: int) -> str:
@@ -32,7 +28,7 @@ async def verify_leader(trio: Trio) -> None:
 
 
 async def test_corrupt_leader_replaces_no_member(tmp_path: Path) -> None:
-    async with running_trio(tmp_path) as trio:
+    async with running_trio(tmp_path, environment=_NO_WAITING_PERIOD) as trio:
         await verify_leader(trio)
         trio[1].storage.corruption_reporter.report(CorruptBackendError("Corruption"))
         assert "not verified" in await request_replacement(trio, 3)
@@ -40,7 +36,7 @@ async def test_corrupt_leader_replaces_no_member(tmp_path: Path) -> None:
 
 
 async def test_corrupt_member_stays_while_the_quorum_needs_it(tmp_path: Path) -> None:
-    async with running_trio(tmp_path) as trio:
+    async with running_trio(tmp_path, environment=_NO_WAITING_PERIOD) as trio:
         await verify_leader(trio)
         await stop_member(trio.members.pop(2))
         await until(
@@ -51,7 +47,7 @@ async def test_corrupt_member_stays_while_the_quorum_needs_it(tmp_path: Path) ->
 
 
 async def test_corrupt_members_are_replaced_one_at_a_time(tmp_path: Path) -> None:
-    async with running_trio(tmp_path) as trio:
+    async with running_trio(tmp_path, environment=_NO_WAITING_PERIOD) as trio:
         await verify_leader(trio)
         await trio[1].consensus.membership_changer.replace(trio[1].membership.members[3])
         assert "another member is being replaced" in await request_replacement(trio, 2)

@@ -1,6 +1,7 @@
 """Tests that log truncation bounds the log, and keeps the entries that followers may need."""
 
 import asyncio
+from dataclasses import replace
 from pathlib import Path
 from threading import Event
 from unittest.mock import patch
@@ -8,9 +9,11 @@ from unittest.mock import patch
 import pytest
 
 from rusd.node import log_truncation as truncation
+from rusd.node.environment import Environment
+from rusd.node.limits import ReplicationLimits
 from rusd.node.recovery import BOOTSTRAP_SNAPSHOT
 from rusd.raft.message import MessageKind
-from rusd.storage.wal import Wal
+from rusd.storage.wal import Wal, WalLimits
 from tests.support.inprocess_cluster import Trio, put_revision, running_trio
 from tests.support.inprocess_member import (
     WAIT_TIMEOUT_S,
@@ -22,14 +25,8 @@ from tests.support.inprocess_member import (
 
 MARK_ENTRIES = 5
 RETAINED_MARKS = 4
-
-
-@pytest.fixture(autouse=True)
-def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Uses small WAL segments and a mark every 5 entries. 4 marks stay in memory."""
-    monkeypatch.setattr("rusd.storage.wal.SEGMENT_BYTES", 4096)
-    monkeypatch.setattr(truncation, "_TRUNCATION_STEP_ENTRIES", MARK_ENTRIES)
-    monkeypatch.setattr(truncation, "_POINTS_IN_MEMORY", RETAINED_MARKS)
+_LIMITS = ReplicationLimits(truncation_step_entries=MARK_ENTRIES, points_in_memory=RETAINED_MARKS)
+_ENVIRONMENT = Environment(wal_limits=WalLimits(segment_bytes=4096), replication_limits=_LIMITS)
 
 
 class TruncatedMember:
@@ -39,6 +36,9 @@ class TruncatedMember:
         self.member = member
         self.raw = member.replica.raw
         member.jobs.log_truncator._flush_interval_entries = entries
+
+    def change_limits(self, **limits: int) -> None:
+        self.member.jobs.log_truncator._limits = replace(_LIMITS, **limits)
 
     @property
     def length(self) -> int:
@@ -62,13 +62,12 @@ async def test_the_log_in_memory_is_bounded_by_entries_and_by_bytes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(truncation, "_TRUNCATION_STEP_BYTES", 1000)
-    monkeypatch.setattr(truncation, "CATCH_UP_ENTRY_BYTES", 20_000)
 
-    async with running_trio(tmp_path) as trio:
+    async with running_trio(tmp_path, environment=_ENVIRONMENT) as trio:
         log = TruncatedMember(trio[1])
         await log.put(100)
         assert RETAINED_MARKS * MARK_ENTRIES <= log.length <= (RETAINED_MARKS + 2) * MARK_ENTRIES
-        monkeypatch.setattr(truncation, "_POINTS_IN_MEMORY", 10**6)
+        log.change_limits(catch_up_entry_bytes=20_000, points_in_memory=10**6)
         await log.put(60, 1000)
         assert 20 <= log.length <= 24
 
@@ -92,14 +91,14 @@ async def _count_snapshots_to_catch_up(trio: Trio) -> int:
 
 
 async def test_follower_catches_up_from_the_wal_which_is_then_truncated(tmp_path: Path) -> None:
-    async with running_trio(tmp_path) as trio:
+    async with running_trio(tmp_path, environment=_ENVIRONMENT) as trio:
         log = await _lag_behind_memory(trio)
         assert await _count_snapshots_to_catch_up(trio) == 0
         await put_until_wal_is_truncated(log, trio[1].wal)
 
 
 async def test_retained_entries_do_not_fill_the_disk(tmp_path: Path) -> None:
-    async with running_trio(tmp_path) as trio:
+    async with running_trio(tmp_path, environment=_ENVIRONMENT) as trio:
         log = await _lag_behind_memory(trio)
         with patch.object(trio[1].wal, "disk_space", return_value=(120_000, 100_000)):
             await put_until_wal_is_truncated(log, trio[1].wal)
@@ -107,7 +106,7 @@ async def test_retained_entries_do_not_fill_the_disk(tmp_path: Path) -> None:
 
 
 async def test_full_disk_releases_retained_entries_without_another_write(tmp_path: Path) -> None:
-    async with running_trio(tmp_path) as trio:
+    async with running_trio(tmp_path, environment=_ENVIRONMENT) as trio:
         await _lag_behind_memory(trio)
         wal = trio[1].wal
         before = wal.first_index
@@ -118,18 +117,16 @@ async def test_full_disk_releases_retained_entries_without_another_write(tmp_pat
 
 
 async def test_follower_that_keeps_losing_ground_gets_a_snapshot(tmp_path: Path) -> None:
-    async with running_trio(tmp_path) as trio:
+    async with running_trio(tmp_path, environment=_ENVIRONMENT) as trio:
         log = await _lag_behind_memory(trio)
-        with (
-            patch.object(truncation, "CATCH_UP_ENTRY_BYTES", 10_000),
-            patch.object(trio[1].engine, "size", return_value=30_000),
-        ):
+        log.change_limits(catch_up_entry_bytes=10_000)
+        with patch.object(trio[1].engine, "size", return_value=30_000):
             await put_until_wal_is_truncated(log, trio[1].wal)
         assert await _count_snapshots_to_catch_up(trio) == 1
 
 
 async def test_follower_gets_a_snapshot_instead_of_corrupt_entries(tmp_path: Path) -> None:
-    async with running_trio(tmp_path) as trio:
+    async with running_trio(tmp_path, environment=_ENVIRONMENT) as trio:
         await _lag_behind_memory(trio)
         path = sorted(trio[1].wal.directory.glob("*.log"))[2]
         path.write_bytes(path.read_bytes().replace(b"vvv", b"vxv", 1))
@@ -147,7 +144,7 @@ async def put_until_wal_is_truncated(log: TruncatedMember, wal: Wal) -> None:
 async def test_single_member_keeps_few_entries_but_all_unflushed_ones(
     tmp_path: Path,
 ) -> None:
-    async with running(tmp_path) as member:
+    async with running(tmp_path, environment=_ENVIRONMENT) as member:
         log = TruncatedMember(member, entries=20)
         wal = member.wal
         with patch.object(member.engine, "flush", side_effect=OSError(28, "No space left")):
@@ -158,7 +155,7 @@ async def test_single_member_keeps_few_entries_but_all_unflushed_ones(
 
 
 async def test_truncation_keeps_the_entries_applied_during_a_flush(tmp_path: Path) -> None:
-    async with running(tmp_path / "data") as member:
+    async with running(tmp_path / "data", environment=_ENVIRONMENT) as member:
         log = TruncatedMember(member, entries=20)
         wal = member.wal
         flush = member.engine.flush
@@ -178,12 +175,12 @@ async def test_truncation_keeps_the_entries_applied_during_a_flush(tmp_path: Pat
             may_return.set()
             await until(lambda: wal.first_index > before, "the log is truncated")
         crashed = member.crash_copy(tmp_path / "crashed")
-    async with running(crashed) as member:
+    async with running(crashed, environment=_ENVIRONMENT) as member:
         assert member.keyspace.revision == 61
 
 
 async def test_wal_keeps_entries_retained_in_memory(tmp_path: Path) -> None:
-    async with running_trio(tmp_path) as trio:
+    async with running_trio(tmp_path, environment=_ENVIRONMENT) as trio:
         log = TruncatedMember(trio[1], entries=20)
         for _ in range(3):
             await put_until_wal_is_truncated(log, trio[1].wal)
@@ -191,7 +188,7 @@ async def test_wal_keeps_entries_retained_in_memory(tmp_path: Path) -> None:
 
 
 async def test_slightly_lagging_follower_catches_up_without_snapshot(tmp_path: Path) -> None:
-    async with running_trio(tmp_path) as trio:
+    async with running_trio(tmp_path, environment=_ENVIRONMENT) as trio:
         log = TruncatedMember(trio[1])
         await log.put(50)
         await trio.wait_until_synced()

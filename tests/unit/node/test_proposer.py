@@ -28,7 +28,6 @@ from rusd.pb.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from rusd.runtime import replicated_rules as rules
 from rusd.statemachine.entry import RequestKind, decode
 from rusd.statemachine.membership import LastVoterError, MemberAction, MemberChange
 from rusd.wire.grpc import Code, Status
@@ -44,6 +43,7 @@ from tests.support.inprocess_member import (
     running,
     until,
 )
+from tests.support.limits import with_rules
 from tests.support.methods import UNARY_METHODS
 
 
@@ -212,12 +212,9 @@ async def test_failing_response_does_not_affect_other_requests(tmp_path: Path) -
         assert await failing.wait_response() == errors.INTERNAL
 
 
-async def test_snapshot_interrupting_large_entry_times_out_its_callers(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(rules, "MAX_SMALL_REQUEST_KEYS", 10)
-    monkeypatch.setattr(rules, "STAGED_KEYS_PER_STEP", 2)
-    async with running(tmp_path) as member:
+async def test_snapshot_interrupting_large_entry_times_out_its_callers(tmp_path: Path) -> None:
+    environment = with_rules(max_small_request_keys=10, staged_keys_per_step=2)
+    async with running(tmp_path, environment=environment) as member:
         caller = ResponseRecorder()
         await member.request_all(*(PutRequest(key=b"%d" % number) for number in range(100)))
         everything = DeleteRangeRequest(key=b"\0", range_end=b"\0")
@@ -247,11 +244,10 @@ async def test_local_apply_error_stops_member(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("large", [2000, 1])
 async def test_error_for_an_oversized_response_says_that_the_write_was_applied(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, large: int
+    tmp_path: Path, large: int
 ) -> None:
-    monkeypatch.setattr(rules, "MAX_SMALL_REQUEST_KEYS", large)
 
-    async with running(tmp_path) as member:
+    async with running(tmp_path, environment=with_rules(max_small_request_keys=large)) as member:
         member.keyspace.responses = ResponseBudget(3 * 5000)
         puts = [PutRequest(key=b"k%d" % number, value=b"v" * 200) for number in range(10)]
         await member.request_all(*puts)

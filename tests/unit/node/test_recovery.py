@@ -13,9 +13,9 @@ from rusd.mvcc.store.backend import scan
 from rusd.mvcc.store.errors import CorruptBackendError
 from rusd.mvcc.store.events import read_events
 from rusd.mvcc.store.metadata import ConsistentIndex, DurableLogPosition
-from rusd.node import recovery
 from rusd.node.errors import BootstrapError, CorruptDataDirError
 from rusd.node.identity import MemberIdentity
+from rusd.node.limits import REPLICATION_LIMITS, ReplicationLimits
 from rusd.node.recovery import RecoveredState, initialize_wal, recover
 from rusd.pb.rpc_pb2 import Member, PutRequest
 from rusd.raft.confchange import ConfChange
@@ -29,6 +29,7 @@ from rusd.statemachine.membership import MemberAction, MemberChange
 from rusd.storage.engine import Engine
 from rusd.storage.wal import Wal
 from tests.support.crash_injection import run_until_crash
+from tests.support.limits import SMALL_WAL
 
 
 def member(id_: int, *, learner: bool = False) -> Member:
@@ -46,11 +47,12 @@ class MemberDirectory:
 
     def __init__(self, path: Path) -> None:
         self.path = path
+        self.limits = REPLICATION_LIMITS
 
     @contextlib.contextmanager
     def opened(self) -> Iterator[tuple[Engine, Wal]]:
         engine = Engine(self.path)
-        wal = Wal(self.path / "wal")
+        wal = Wal(self.path / "wal", limits=SMALL_WAL)
         try:
             yield engine, wal
         finally:
@@ -70,6 +72,7 @@ class MemberDirectory:
                 identity,
                 NULL_LOGGER,
                 force_new_cluster=force_new_cluster,
+                replication_limits=self.limits,
             )
             try:
                 yield recovered
@@ -77,7 +80,7 @@ class MemberDirectory:
                 vars(recovered.applier.keyspace).clear()
 
     def append(self, entries: list[Entry], hard_state: HardState | None = None) -> None:
-        wal = Wal(self.path / "wal")
+        wal = Wal(self.path / "wal", limits=SMALL_WAL)
         wal.append(entries, hard_state)
         wal.close()
 
@@ -173,7 +176,7 @@ def test_member_joins_after_an_interrupted_bootstrap(directory: MemberDirectory)
 
 def test_member_joins_after_an_interrupted_restore(directory: MemberDirectory) -> None:
     """A separate --wal-dir keeps the WAL of a restore that did not finish."""
-    with closing(Wal(directory.path / "wal")) as initial:
+    with closing(Wal(directory.path / "wal", limits=SMALL_WAL)) as initial:
         initialize_wal(initial)
     with directory.recovered(JOINING_MEMBER) as (_, persisted):
         assert persisted.hard_state.commit == 0
@@ -200,7 +203,7 @@ def test_missing_wal_entries_are_reported_as_corruption(directory: MemberDirecto
     assert_corrupt("contain a member identity")
     with directory.recovered(INITIAL_MEMBER):
         pass
-    wal = Wal(directory.path / "wal")
+    wal = Wal(directory.path / "wal", limits=SMALL_WAL)
     wal.reset(9, 2)
     wal.close()
     assert_corrupt("entries between them are missing")
@@ -381,16 +384,14 @@ def test_wal_that_caught_up_with_backend_is_kept(directory: MemberDirectory) -> 
         assert persisted.entries[-1] == put(4)
 
 
-def test_recovery_loads_recent_applied_entries_for_followers(
-    directory: MemberDirectory, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_recovery_loads_recent_applied_entries_for_followers(directory: MemberDirectory) -> None:
     entries = [put(index) for index in range(2, 12)]
     with directory.recovered(INITIAL_MEMBER):
         pass
     directory.append(entries, HardState(2, 3, 11))
     with directory.recovered() as (applier, persisted):
         apply(applier, persisted.entries[:6])
-    monkeypatch.setattr(recovery, "CATCH_UP_ENTRY_BYTES", 2 * len(entries[0].data))
+    directory.limits = ReplicationLimits(catch_up_entry_bytes=2 * len(entries[0].data))
     with directory.recovered() as (_, persisted):
         assert (persisted.snapshot.index, [*persisted.entries]) == (7, entries[4:])
 

@@ -16,13 +16,14 @@ from rusd.raft.message import Entry
 from rusd.storage.errors import WalDiskFullError
 from rusd.storage.wal import Wal
 from tests.support.inprocess_member import WAIT_TIMEOUT_S, until
+from tests.support.limits import SMALL_WAL
 
 
 class GatedWal:
     """A WAL with a writer. Its fsyncs are counted, and block while `gate` is cleared."""
 
     def __init__(self, directory: Path) -> None:
-        self.wal = Wal(directory)
+        self.wal = Wal(directory, limits=SMALL_WAL)
         self.gate = threading.Event()
         self.syncs = 0
         self.gate.set()
@@ -129,7 +130,7 @@ async def test_jobs_wait_for_disk_space_and_complete_in_order(
         await until(lambda: log.done == [1, 2, 3, 4], "all of it")
         assert notifications[1:] == [None]
         assert log.failures == []
-    wal = Wal(tmp_path)
+    wal = Wal(tmp_path, limits=SMALL_WAL)
     assert [entry.index for entry in wal.entries(0)] == [1, 2, 3]
     wal.close()
 

@@ -38,6 +38,7 @@ from rusd.statemachine.apply import Applier
 from rusd.statemachine.entry import EntryRequest, RequestKind, encode
 from rusd.statemachine.membership import Membership
 from tests.support.inprocess_member import until
+from tests.support.limits import limits_with_rules
 from tests.support.mvcc.keyspace_harness import KeyspaceHarness
 
 MEMORY_BYTES = 2 << 20
@@ -82,8 +83,10 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture(params=[10**6, 1], ids=["one step", "incremental"])
-def both_paths(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rules, "MAX_SMALL_REQUEST_KEYS", request.param)
+def both_paths(request: pytest.FixtureRequest) -> None:
+    for name in {"member", "other"}.intersection(request.fixturenames):
+        keyspace = request.getfixturevalue(name).keyspace
+        keyspace.limits = limits_with_rules(max_small_request_keys=request.param)
 
 
 @pytest.fixture
@@ -231,9 +234,9 @@ def test_transaction_that_keeps_too_many_values_is_rejected(member: StateMachine
 
 
 def test_rejected_transaction_leaves_no_staged_tombstones(
-    member: StateMachine, other: StateMachine, monkeypatch: pytest.MonkeyPatch
+    member: StateMachine, other: StateMachine
 ) -> None:
-    monkeypatch.setattr(rules, "MAX_SMALL_REQUEST_KEYS", 1)
+    member.keyspace.limits = limits_with_rules(max_small_request_keys=1)
     puts = [PutRequest(key=key, ignore_value=True) for key in KEYS]
     assert member.apply(transaction(*puts, DELETE_ALL), PUT) == [TooManyKeysError]
     other.apply(PUT)
@@ -243,7 +246,7 @@ def test_rejected_transaction_leaves_no_staged_tombstones(
 def test_committed_transaction_beyond_the_work_limit_is_applied(
     member: StateMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rules, "MAX_SMALL_REQUEST_KEYS", 1)
+    member.keyspace.limits = limits_with_rules(max_small_request_keys=1)
     monkeypatch.setattr(write_estimate, "MAX_TXN_REVISITED_KEYS", 1)
     with allocating_at_most(MEMORY_BYTES):
         assert not member.apply(transaction(*[DELETE_ALL, read_all()] * 50), is_awaited=False)

@@ -8,10 +8,10 @@ import pytest
 
 from rusd.mvcc.store.backend import scan
 from rusd.pb import rpc_pb2 as rpc
-from rusd.runtime import replicated_rules as rules
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.entry import EntryRequest, RequestKind, encode
 from rusd.statemachine.membership import Membership
+from tests.support.limits import limits_with_rules
 from tests.support.mvcc.keyspace_harness import KeyspaceHarness
 from tests.support.prefix_quota_requests import put, txn
 
@@ -26,16 +26,11 @@ _DELETES = {
     ),
 }
 _PUT = EntryRequest(RequestKind.PUT, put(b"a").SerializeToString())
-
-
-@pytest.fixture(autouse=True)
-def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rules, "MAX_SMALL_REQUEST_KEYS", _SMALL_KEYS)
-    monkeypatch.setattr(rules, "MAX_UNPREPARED_KEYS", 1)
+_LIMITS = limits_with_rules(max_small_request_keys=_SMALL_KEYS, max_unprepared_keys=1)
 
 
 def member_with(directory: Path, key_count: int) -> KeyspaceHarness:
-    member = KeyspaceHarness(directory, (_LEASE,))
+    member = KeyspaceHarness(directory, (_LEASE,), limits=_LIMITS)
     for number in range(key_count):
         member.execute(rpc.PutRequest(key=b"k%d" % number, lease=_LEASE))
     member.keyspace.write()
@@ -77,6 +72,6 @@ def test_replay_from_any_step_writes_the_same_rows(
         expected = stored_rows(member)
     assert crashes
     for directory in crashes:
-        with closing(KeyspaceHarness(directory, (_LEASE,))) as restarted:
+        with closing(KeyspaceHarness(directory, (_LEASE,), limits=_LIMITS)) as restarted:
             list(apply(restarted, *entry))
             assert stored_rows(restarted) == expected

@@ -11,15 +11,14 @@ from contextlib import closing
 from itertools import chain
 from random import Random
 from typing import Final
-from unittest.mock import patch
 
 import pytest
 
 from rusd.mvcc.store.backend import Backend, new_batch, scan, scan_prefix
 from rusd.mvcc.store.keyspace import Keyspace
+from rusd.mvcc.store.limits import KEYSPACE_LIMITS, KeyspaceLimits
 from rusd.mvcc.store.tombstone_blocks import scan_events
 from rusd.pb import rpc_pb2 as rpc
-from rusd.runtime import replicated_rules as rules
 from rusd.runtime.steps import run_to_completion
 from rusd.statemachine.apply import Applier, ApplyContext
 from rusd.statemachine.entry import EntryRequest, encode
@@ -27,6 +26,7 @@ from rusd.statemachine.entry import RequestKind as Kind
 from rusd.statemachine.lessor import ROW_PREFIX, Lessor
 from rusd.statemachine.membership import MemberChange, Membership
 from rusd.storage.engine import Engine
+from tests.support.limits import limits_with_rules
 from tests.support.mvcc.keyspace_harness import fresh_directory
 from tests.support.random_log import FEATURES, RandomLog
 
@@ -37,11 +37,13 @@ def _reraise(error: Exception, _kind: int, _message: bytes) -> None:
     raise error
 
 
-def _load(tables: Backend, cache_bytes: int = 1 << 20) -> Applier:
+def _load(
+    tables: Backend, cache_bytes: int = 1 << 20, limits: KeyspaceLimits = KEYSPACE_LIMITS
+) -> Applier:
     """Builds a state machine from its tables alone, as a restart does."""
     lessor = Lessor(lambda: 0.0)
     lessor.load(scan_prefix(tables.state, ROW_PREFIX))
-    keyspace = Keyspace(tables, lessor, cache_bytes, lambda: 0.0)
+    keyspace = Keyspace(tables, lessor, cache_bytes, lambda: 0.0, limits)
     keyspace.verify_totals()
     keyspace.discard_staged_deletes()
     membership = Membership.load(tables.state)
@@ -116,11 +118,10 @@ class Comparison:
         self._reference = reference
         self._tables = tables
         self._cache_bytes = rng.choice((0, 1 << 20))
-        self._small_steps = patch.multiple(
-            rules,
-            MAX_SMALL_REQUEST_KEYS=rng.choice((1, 1, 3)),
-            MAX_UNPREPARED_KEYS=rng.choice((0, 1)),
-            STAGED_KEYS_PER_STEP=2,
+        self._small_steps = limits_with_rules(
+            max_small_request_keys=rng.choice((1, 1, 3)),
+            max_unprepared_keys=rng.choice((0, 1)),
+            staged_keys_per_step=2,
         )
         self._subject = self._load_subject()
         self.successful_kinds: set[int] = set()
@@ -137,7 +138,7 @@ class Comparison:
             assert _rows(self._tables) == _rows(self._reference), f"entry {index}"
 
     def _load_subject(self) -> Applier:
-        return _load(self._tables, self._cache_bytes)
+        return _load(self._tables, self._cache_bytes, self._small_steps)
 
     def _apply(self, index: int, requests: list[EntryRequest]) -> None:
         rng = self._rng
@@ -145,8 +146,7 @@ class Comparison:
         while self._subject.keyspace.consistent_index.log_index < index:
             context = _decode(self._subject, index, requests)
             steps = chain([None], self._subject.apply(context))  # it also yields between entries
-            with self._small_steps:
-                is_interrupted = any(rng.random() < 0.05 for _ in steps)
+            is_interrupted = any(rng.random() < 0.05 for _ in steps)
             for tag, response in _responses(context).items():
                 kind = Kind(requests[tag].kind)
                 assert response == expected[tag], f"entry {index}, request {tag}: {kind.name}"

@@ -11,11 +11,11 @@ from rusd.storage.restore_staging import RestoreError, is_unused_volume, staged_
 from rusd.storage.wal import Wal
 from tests.support.backup.files import put_record, restore_snapshot, write_snapshot
 from tests.support.inprocess_member import running
+from tests.support.limits import SMALL_WAL
 
 
 @pytest.fixture
-def backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setattr("rusd.storage.wal.SEGMENT_BYTES", 4096)
+def backup(tmp_path: Path) -> Path:
     return write_snapshot(tmp_path / "backup", dict([put_record(2)]))
 
 
@@ -70,7 +70,7 @@ def test_restore_never_deletes_the_wal_of_a_member(killed: Path, backup: Path, s
     data = killed / "data"
     wal = killed / "wal"
     if sign == "entry":
-        log = Wal(wal)
+        log = Wal(wal, limits=SMALL_WAL)
         log.append([Entry(1, 2, b"write")])
         log.close()
     elif sign == "ID file":

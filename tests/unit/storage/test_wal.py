@@ -5,6 +5,7 @@ import random
 import shutil
 from collections.abc import Callable
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -17,16 +18,14 @@ from rusd.raft.message import Entry, HardState
 from rusd.runtime import syscalls
 from rusd.storage import wal as wal_module
 from rusd.storage.errors import CorruptWalError, WalDiskFullError
-from rusd.storage.wal import SnapshotRecord, Wal
+from rusd.storage.wal import SnapshotRecord, Wal, WalLimits
 from tests.support.members import wait_for
 from tests.support.storage.corruption import flip_bit
 
 SECTOR_BYTES = 512
 
 
-@pytest.fixture(autouse=True)
-def small_segments(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(wal_module, "SEGMENT_BYTES", 4096)
+open_wal = partial(Wal, limits=WalLimits(segment_bytes=4096))
 
 
 def read_entries(log: Wal, after: int = 0) -> list[Entry]:
@@ -41,7 +40,7 @@ def write_wal(*appends: list[Entry], directory: Path) -> list[int]:
     """Writes a WAL with these appends, and returns the end offset of each frame in the last
     segment.
     """
-    log = Wal(directory)
+    log = open_wal(directory)
     ends = [log._offset]
     for entries in appends:
         log.append(entries)
@@ -76,7 +75,7 @@ def test_wal_returns_the_last_entry_appended_at_each_index(
 ) -> None:
     """Replaces suffixes within and across segments, and reopens and truncates the WAL."""
     directory = tmp_path_factory.mktemp("log")
-    log = Wal(directory)
+    log = open_wal(directory)
     model: list[Entry] = []
     dropped = 0
     hard_state = HardState()
@@ -92,7 +91,7 @@ def test_wal_returns_the_last_entry_appended_at_each_index(
             model = [*model[: first - 1], *entries]
         if then == "reopen":
             log.close()
-            log = Wal(directory)
+            log = open_wal(directory)
         elif then == "drop" and model:
             dropped = data.draw(st.integers(dropped, len(model)))
             log.drop_before(dropped + 1)
@@ -102,7 +101,7 @@ def test_wal_returns_the_last_entry_appended_at_each_index(
         assert log.hard_state == hard_state
         assert log.first_index <= dropped + 1
     log.close()
-    log = Wal(directory)
+    log = open_wal(directory)
     assert read_entries(log, dropped) == model[dropped:]
     assert (log.last_index, log.hard_state, log.torn_tail) == (len(model), hard_state, None)
     log.close()
@@ -117,7 +116,7 @@ def test_segment_roll_on_full_disk_expedites_deletion_of_old_segments(
         path.unlink()
 
     monkeypatch.setattr(wal_module, "remove_in_steps", remove_late)
-    log = Wal(tmp_path, disk_space=lambda _: (4096 * (3 - len(segment_files(tmp_path))), 0))
+    log = open_wal(tmp_path, disk_space=lambda _: (4096 * (3 - len(segment_files(tmp_path))), 0))
     for index in (1, 2, 3):
         log.append([Entry(1, index, nonzero_bytes(3000))])
     log.drop_before(3)
@@ -127,7 +126,7 @@ def test_segment_roll_on_full_disk_expedites_deletion_of_old_segments(
 
 
 def test_drop_before_deletes_only_segments_below_the_index(tmp_path: Path) -> None:
-    log = Wal(tmp_path)
+    log = open_wal(tmp_path)
     for index in range(1, 21):
         log.append([Entry(1, index, nonzero_bytes(900, index))], HardState(index, 0, index))
     names = segment_files(tmp_path)
@@ -138,45 +137,43 @@ def test_drop_before_deletes_only_segments_below_the_index(tmp_path: Path) -> No
     log.drop_before(1000)
     log.close()
     assert segment_files(tmp_path) == names[-1:], "the last one stays"
-    log = Wal(tmp_path)
+    log = open_wal(tmp_path)
     assert (log.first_index, log.last_index) == (firsts[-1], 20)
     assert log.hard_state == HardState(20, 0, 20)
     log.close()
 
 
-def test_wal_zero_fills_extents_ahead_of_small_frames(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_wal_zero_fills_extents_ahead_of_small_frames(tmp_path: Path) -> None:
     """The zero fill is written once for many frames, is not read as a frame, and ends with the
     segment.
     """
-    monkeypatch.setattr(wal_module, "SEGMENT_BYTES", 200_000)
+    limits = WalLimits(segment_bytes=200_000)
     writes: list[tuple[int, int]] = []
 
     def put(descriptor: int, data: bytes, offset: int) -> None:
         writes.append((offset, offset + len(data)))
         syscalls.write(descriptor, data, offset)
 
-    log = Wal(tmp_path, put)
+    log = Wal(tmp_path, put, limits=limits)
     entries = [Entry(1, index, nonzero_bytes(300)) for index in range(1, 591)]
     for entry in entries:
         log.append([entry])
     log.close()
     assert [end for start, end in writes if end - start > 400] == [131_072, 196_608, 200_000]
-    log = Wal(tmp_path)
+    log = Wal(tmp_path, limits=limits)
     assert (read_entries(log), log.torn_tail, log.segment_count) == (entries, None, 1)
     log.close()
 
 
 def check_torn_tail_recovery(directory: Path, kept: list[Entry]) -> None:
     """Opens a WAL with a torn tail, and checks that earlier entries survive and appends work."""
-    log = Wal(directory)
+    log = open_wal(directory)
     assert read_entries(log) == kept
     assert log.last_index == len(kept)
     more = Entry(2, len(kept) + 1, b"more")
     log.append([more], HardState(2))
     log.close()
-    log = Wal(directory)
+    log = open_wal(directory)
     assert log.torn_tail is None
     assert read_entries(log) == [*kept, more]
     assert log.hard_state == HardState(2)
@@ -187,7 +184,7 @@ def check_torn_tail_recovery(directory: Path, kept: list[Entry]) -> None:
 def test_wal_drops_last_frame_with_any_unwritten_sectors(tmp_path: Path, start: int) -> None:
     """Sectors reach the disk in any order: a power loss leaves any subset of them."""
     origin = tmp_path / "origin"
-    log = Wal(origin)
+    log = open_wal(origin)
     overhead = log._offset + 16 + 5 + 16
     while start < overhead:
         start += SECTOR_BYTES
@@ -224,7 +221,7 @@ def test_wal_drops_torn_frame_whose_payload_looks_like_a_frame(tmp_path: Path) -
     )
     (segment,) = segment_files(tmp_path)
     os.truncate(segment, end - 10)
-    log = Wal(tmp_path)
+    log = open_wal(tmp_path)
     assert log.torn_tail is not None
     assert (log.torn_tail.path, log.torn_tail.offset, log.torn_tail.size) == (
         segment,
@@ -254,7 +251,7 @@ def test_wal_fails_to_open_after_any_bit_flip(tmp_path: Path) -> None:
         flipped[byte] ^= 1 << byte % 8
         path.write_bytes(flipped)
         with pytest.raises(CorruptWalError) as corruption:
-            Wal(directory)
+            open_wal(directory)
         assert corruption.value.path == path
         assert corruption.value.offset == max((end for end in ends if end <= byte), default=0)
         assert str(path) in str(corruption.value)
@@ -263,7 +260,7 @@ def test_wal_fails_to_open_after_any_bit_flip(tmp_path: Path) -> None:
 def test_wal_reports_missing_or_truncated_earlier_segment_as_corruption(
     tmp_path: Path,
 ) -> None:
-    log = Wal(tmp_path)
+    log = open_wal(tmp_path)
     for index in range(1, 11):
         log.append([Entry(1, index, nonzero_bytes(900, index))])
     log.close()
@@ -271,28 +268,28 @@ def test_wal_reports_missing_or_truncated_earlier_segment_as_corruption(
     second.rename(tmp_path / "away")
     missing = int(second.stem.split("-")[1])
     with pytest.raises(CorruptWalError, match=f"entry {missing} is missing"):
-        Wal(tmp_path)
+        open_wal(tmp_path)
     (tmp_path / "away").rename(second)
     os.truncate(first, first.stat().st_size - 5)
     with pytest.raises(CorruptWalError, match=first.name):
-        Wal(tmp_path)
+        open_wal(tmp_path)
 
 
 @pytest.mark.parametrize("allocated", [0, 4096])
 def test_wal_survives_crash_during_segment_creation(tmp_path: Path, allocated: int) -> None:
     """The hard state also survives the later deletion of the earlier segments."""
-    log = Wal(tmp_path)
+    log = open_wal(tmp_path)
     entries = [Entry(1, 1, b"a"), Entry(1, 2, b"b")]
     log.append(entries, HardState(3, 4, 2))
     log.close()
     (tmp_path / f"{2:016d}-{3:020d}.log").write_bytes(bytes(allocated))
-    log = Wal(tmp_path)
+    log = open_wal(tmp_path)
     assert read_entries(log) == entries
     log.append([Entry(3, 3, b"c")])
     log.drop_before(3)
     log.close()
     assert len(segment_files(tmp_path)) == 1
-    log = Wal(tmp_path)
+    log = open_wal(tmp_path)
     assert read_entries(log, 2) == [Entry(3, 3, b"c")]
     assert log.hard_state == HardState(3, 4, 2)
     log.close()
@@ -308,7 +305,7 @@ def test_wal_rejects_appends_after_io_error(
 ) -> None:
     """A successful fsync after a failed one does not prove that the earlier data is on disk."""
     fail: Callable[..., None] = lambda *_: raise_io_error(0)  # noqa: E731
-    log = Wal(tmp_path, syscalls.write_synced if sync else syscalls.write)
+    log = open_wal(tmp_path, syscalls.write_synced if sync else syscalls.write)
     monkeypatch.setattr(syscalls if sync else os, "sync_data" if sync else "pwrite", fail)
     with pytest.raises(OSError, match="Input/output error"):
         log.append([Entry(1, 1, b"a")])
@@ -324,7 +321,7 @@ def test_segment_roll_on_full_disk_keeps_pending_entries(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
     """Pending entries are written exactly once, despite several attempts, and so are later ones."""
-    log = Wal(tmp_path)
+    log = open_wal(tmp_path)
     log.append([Entry(1, 1, nonzero_bytes(3000))])
     before = os.statvfs(tmp_path)
 
@@ -346,7 +343,7 @@ def test_segment_roll_on_full_disk_keeps_pending_entries(
     ]
     assert read_entries(log) == expected
     log.close()
-    log = Wal(tmp_path)
+    log = open_wal(tmp_path)
     assert read_entries(log) == expected
     assert log.torn_tail is None
     log.close()
@@ -355,7 +352,7 @@ def test_segment_roll_on_full_disk_keeps_pending_entries(
 def test_wal_syncs_pending_writes_atomically_with_one_fdatasync(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    log = Wal(tmp_path / "log")
+    log = open_wal(tmp_path / "log")
     syncs: list[int] = []
     monkeypatch.setattr(syscalls, "sync_data", syncs.append)
     log.append([Entry(1, 1, b"a"), Entry(1, 2, b"replaced"), Entry(1, 3, b"replaced")])
@@ -371,10 +368,10 @@ def test_wal_syncs_pending_writes_atomically_with_one_fdatasync(
     assert (read_entries(log), log.last_index) == (expected, 2)
     assert log.hard_state == HardState(2, 7, 2)
     log.close()
-    log = Wal(tmp_path / "log")
+    log = open_wal(tmp_path / "log")
     assert (read_entries(log), log.last_index, log.hard_state) == (expected, 2, HardState(2, 7, 2))
     log.close()
-    before = Wal(tmp_path / "before")
+    before = open_wal(tmp_path / "before")
     assert (before.last_index, before.hard_state) == (3, HardState())
     before.close()
 
@@ -383,7 +380,7 @@ def test_wal_syncs_large_pending_frame_automatically(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(wal_module, "_AUTO_SYNC_BYTES", 1000)
-    log = Wal(tmp_path)
+    log = open_wal(tmp_path)
     log.write([Entry(1, 1, bytes(600))])
     assert log.last_index == 0
     log.write([Entry(1, 2, bytes(600))])
@@ -392,7 +389,7 @@ def test_wal_syncs_large_pending_frame_automatically(
 
 
 def test_reset_restarts_wal_after_the_snapshot(tmp_path: Path) -> None:
-    log = Wal(tmp_path)
+    log = open_wal(tmp_path)
     for index in range(1, 11):
         log.append([Entry(1, index, nonzero_bytes(900, index))], HardState(1, 7, index))
     log.write([], HardState(3, 8, 10))
@@ -405,13 +402,13 @@ def test_reset_restarts_wal_after_the_snapshot(tmp_path: Path) -> None:
         assert (log.snapshot, log.hard_state) == (SnapshotRecord(7, 2), HardState(3, 8, 10))
         assert len(segment_files(tmp_path)) == 1
         log.close()
-        log = Wal(tmp_path)
+        log = open_wal(tmp_path)
     more = [Entry(3, index, nonzero_bytes(900, index)) for index in range(8, 20)]
     for entry in more:
         log.append([entry])
     log.drop_before(18)
     log.close()
-    log = Wal(tmp_path)
+    log = open_wal(tmp_path)
     assert read_entries(log, 17) == more[10:]
     assert (log.snapshot, log.hard_state) == (SnapshotRecord(7, 2), HardState(3, 8, 10))
     log.close()
@@ -420,7 +417,7 @@ def test_reset_restarts_wal_after_the_snapshot(tmp_path: Path) -> None:
 def test_reconcile_resets_wal_only_if_it_does_not_match_the_snapshot(tmp_path: Path) -> None:
     """A recorded snapshot may never be installed, if the log reaches its index by replication."""
     for term in (1, 2):
-        log = Wal(tmp_path / str(term))
+        log = open_wal(tmp_path / str(term))
         log.append([Entry(1, index, b"") for index in range(1, 4)])
         log.record_snapshot(5, 2)
         entries = [Entry(term, index, b"") for index in range(4, 9)]
@@ -428,7 +425,7 @@ def test_reconcile_resets_wal_only_if_it_does_not_match_the_snapshot(tmp_path: P
         log.finish_interrupted_reset(4)
         assert log.last_index == 8
         log.close()
-        log = Wal(tmp_path / str(term))
+        log = open_wal(tmp_path / str(term))
         log.finish_interrupted_reset(5)
         assert read_entries(log, 3) == (entries if term == 2 else [])
         assert log.last_index == (8 if term == 2 else 5)
@@ -437,12 +434,11 @@ def test_reconcile_resets_wal_only_if_it_does_not_match_the_snapshot(tmp_path: P
 
 @pytest.mark.parametrize("seed", range(10))
 def test_read_committed_returns_current_entries_and_no_replaced_ones(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
+    tmp_path: Path, seed: int
 ) -> None:
-    monkeypatch.setattr(wal_module, "_SPAN_BYTES", 400)
-    monkeypatch.setattr(wal_module, "_READ_BYTES", 800)
+    limits = WalLimits(segment_bytes=4096, span_bytes=400, read_bytes=800)
     rng = random.Random(seed)
-    log = Wal(tmp_path, syscalls.write)
+    log = Wal(tmp_path, syscalls.write, limits=limits)
     expected: list[Entry] = []
     for term in range(1, 150):
         if rng.random() < 0.2:
@@ -454,7 +450,7 @@ def test_read_committed_returns_current_entries_and_no_replaced_ones(
             log.sync()
     log.sync()
     log.close()
-    for each in (log, Wal(tmp_path)):
+    for each in (log, Wal(tmp_path, limits=limits)):
         for first in range(1, len(expected) + 1):
             last = rng.randint(first, len(expected))
             entries = each.read_committed(first, last)
@@ -464,7 +460,7 @@ def test_read_committed_returns_current_entries_and_no_replaced_ones(
 
 
 def test_read_committed_rejects_deleted_and_corrupt_entries(tmp_path: Path) -> None:
-    log = Wal(tmp_path)
+    log = open_wal(tmp_path)
     for index in (1, 2, 3):
         log.append([Entry(1, index, b"x" * 3000)])
     path = segment_files(tmp_path)[-1]
@@ -481,22 +477,22 @@ def test_reopening_syncs_the_name_of_the_last_segment(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The previous process may have been killed between the rename and the directory's fsync."""
-    Wal(tmp_path).close()
+    open_wal(tmp_path).close()
     synced: list[Path] = []
     monkeypatch.setattr(wal_module, "sync_directory", synced.append)
-    Wal(tmp_path).close()
+    open_wal(tmp_path).close()
     assert synced == [tmp_path]
 
 
 def test_entry_that_ends_in_zeros_survives_as_a_hole_in_a_sparse_copy(tmp_path: Path) -> None:
     entry = Entry(1, 1, bytes(1 << 20))
-    with closing(Wal(tmp_path)) as log:
+    with closing(open_wal(tmp_path)) as log:
         log.append([entry])
     path = max(tmp_path.glob("*.log"))
     size = path.stat().st_size
     os.truncate(path, 4096)
     os.truncate(path, size)
-    with closing(Wal(tmp_path)) as log:
+    with closing(open_wal(tmp_path)) as log:
         assert (list(log.entries(0)), log.torn_tail) == ([entry], None)
 
 
@@ -505,11 +501,11 @@ def test_entries_end_at_the_last_index_after_a_crash_in_a_truncation(tmp_path: P
     entries = [Entry(1, index, b"x" * 1500) for index in range(1, 6)]
     write_wal(*([entry] for entry in entries), directory=tmp_path)
     with (
-        closing(Wal(tmp_path, lambda *_: raise_io_error(0))) as log,
+        closing(open_wal(tmp_path, lambda *_: raise_io_error(0))) as log,
         pytest.raises(OSError, match="Input/output error"),
     ):
         log.append([Entry(2, 2, b"of a new leader")])
-    with closing(Wal(tmp_path)) as log:
+    with closing(open_wal(tmp_path)) as log:
         assert log.last_index == 1
         assert read_entries(log) == entries[:1]
 
@@ -527,7 +523,7 @@ def test_wal_buffers_again_after_an_automatic_sync(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(wal_module, "_AUTO_SYNC_BYTES", 1000)
-    log = Wal(tmp_path)
+    log = open_wal(tmp_path)
     log.write([Entry(1, 1, bytes(1500))])
     log.write([Entry(1, 2, b"small")])
     assert log.last_index == 1

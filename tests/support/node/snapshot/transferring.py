@@ -22,6 +22,7 @@ from rusd.statemachine.lessor import Lessor
 from rusd.storage.engine import Engine
 from rusd.storage.wal import Wal
 from tests.support.inprocess_member import CLUSTER_ID, WAIT_TIMEOUT_S, ManualClock
+from tests.support.limits import SMALL_WAL
 
 SENDER = 1
 RECEIVER = 2
@@ -102,7 +103,7 @@ async def snapshot_peer(
     clock = ManualClock()
     log = Logger(outputs=())
     engine = Engine(directory)
-    wal = Wal(directory / "wal")
+    wal = Wal(directory / "wal", limits=SMALL_WAL)
     here = next(member for member in MEMBERS if local == member.ID)
     there = tuple(member for member in MEMBERS if local != member.ID)
     identity = MemberIdentity(CLUSTER_ID, here, there, is_joining=local == RECEIVER)

@@ -2,6 +2,8 @@
 
 import asyncio
 import logging
+from collections.abc import Callable
+from time import monotonic
 from typing import Any
 
 from hpack import Encoder
@@ -93,6 +95,7 @@ class InMemoryConnection:
         *,
         greet: bool = True,
         window: int = frames.DEFAULT_WINDOW_BYTES,
+        now: Callable[[], float] = monotonic,
     ) -> None:
         """`beside` is another connection whose server this one shares. `window` is the client's
         initial stream window.
@@ -103,7 +106,7 @@ class InMemoryConnection:
         methods = self.service.methods()
         unary = [m for m in methods if isinstance(m, UnaryMethod)]
         self.dispatcher: BatchDispatcher = (
-            BatchDispatcher(unary, log) if beside is None else beside.dispatcher
+            BatchDispatcher(unary, log, now=now) if beside is None else beside.dispatcher
         )
         streams = [m for m in methods if isinstance(m, StreamMethod)]
         self.router = Router(self.dispatcher.batches, streams, limits)

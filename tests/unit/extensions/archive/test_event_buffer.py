@@ -15,18 +15,18 @@ from rusd.extensions.archive.payload import decode_events, events_prefix
 from rusd.mvcc.store import bulk_delete
 from rusd.mvcc.store.events import Record, read_records
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
-from rusd.runtime import replicated_rules as rules
+from tests.support.limits import limits_with_rules
 from tests.support.mvcc.keyspace_harness import KeyspaceHarness, fresh_directory
 from tests.support.mvcc.requests import KEYS, LEASES, write_requests
+
+_LIMITS = limits_with_rules(
+    max_small_request_keys=2, max_unprepared_keys=1, staged_keys_per_step=5, max_block_keys=2
+)
 
 
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(event_buffer, "_FLUSH_THRESHOLD_BYTES", 300)
-    monkeypatch.setattr(rules, "STAGED_KEYS_PER_STEP", 5)
-    monkeypatch.setattr(rules, "MAX_BLOCK_KEYS", 2)
-    monkeypatch.setattr(rules, "MAX_SMALL_REQUEST_KEYS", 2)
-    monkeypatch.setattr(rules, "MAX_UNPREPARED_KEYS", 1)
 
 
 def decode_captured(
@@ -55,7 +55,10 @@ STEPS = st.tuples(
 @example([(PUT_ALL_KEYS, "flush"), (PutRequest(key=b"y"), ""), (BULK_DELETE_THEN_PUT, "")])
 @given(st.lists(STEPS, min_size=10, max_size=30))
 def test_capture_has_every_written_event_once_and_in_order(script: list[Any]) -> None:
-    with fresh_directory() as directory, closing(KeyspaceHarness(directory, LEASES)) as harness:
+    with (
+        fresh_directory() as directory,
+        closing(KeyspaceHarness(directory, LEASES, limits=_LIMITS)) as harness,
+    ):
         keyspace = harness.keyspace
         found = list[Record]()
         captured: list[EncodedEvents | StoredEvents] = []
@@ -81,7 +84,10 @@ def test_capture_has_every_written_event_once_and_in_order(script: list[Any]) ->
 
 
 def test_capture_omits_revision_of_put_that_starts_next_revision() -> None:
-    with fresh_directory() as directory, closing(KeyspaceHarness(directory, LEASES)) as harness:
+    with (
+        fresh_directory() as directory,
+        closing(KeyspaceHarness(directory, LEASES, limits=_LIMITS)) as harness,
+    ):
         keyspace = harness.keyspace
         captured = list[EncodedEvents | StoredEvents]()
         capture = EventBuffer(captured.append)

@@ -15,7 +15,7 @@ import pytest
 from rusd.extensions.archive import archiver, leader
 from rusd.extensions.archive.layout import segment_object_name
 from rusd.maintenance.archive_status import recovery_point_age
-from rusd.mvcc.store import journal
+from rusd.mvcc.store.limits import KeyspaceLimits
 from rusd.pb.rpc_pb2 import CompactionRequest, PutRequest
 from tests.support.archive.harness import (
     ArchiveHarness,
@@ -172,11 +172,10 @@ async def test_full_spool_loses_no_change_that_is_still_in_the_tables(
 
 @pytest.mark.parametrize("cause", ["compaction", "journal"])
 async def test_gap_is_followed_by_a_base_backup_and_is_never_restored(
-    archive: ArchiveHarness, monkeypatch: pytest.MonkeyPatch, cause: str
+    archive: ArchiveHarness, cause: str
 ) -> None:
     if cause == "journal":
-        monkeypatch.setattr(journal, "_RETAINED_ENTRIES", 20)
-        monkeypatch.setattr(journal, "_TRUNCATION_STEP_ENTRIES", 2)
+        archive.keyspace_limits = KeyspaceLimits(journal_entries=20, journal_step_entries=2)
     async with archive.run_member("data", "--archive-spool=10000") as member:
         before = await archive.put(member, b"before")
         with archive.offline():

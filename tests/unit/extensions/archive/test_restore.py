@@ -2,10 +2,10 @@
 
 import random
 import re
+from dataclasses import replace
 
 import pytest
 
-from rusd.extensions.archive import writer
 from rusd.pb import rpc_pb2 as rpc
 from rusd.statemachine.entry import RequestKind
 from tests.sim.state_oracle import RestorableState, state_of
@@ -31,10 +31,14 @@ async def make_random_changes(member: RunningMember, rng: random.Random) -> None
 
 @pytest.mark.parametrize("segment_bytes", [32 << 20, 3000], ids=["whole", "partial"])
 async def test_restore_gives_each_revision_and_index(
-    archive: ArchiveHarness, monkeypatch: pytest.MonkeyPatch, segment_bytes: int
+    archive: ArchiveHarness, segment_bytes: int
 ) -> None:
-    for name in ("_SEGMENT_BYTES", "_MAX_BLOCK_BYTES", "_STEP_BYTES"):
-        monkeypatch.setattr(writer, name, segment_bytes)
+    archive.limits = replace(
+        archive.limits,
+        segment_bytes=segment_bytes,
+        max_block_bytes=segment_bytes,
+        step_bytes=segment_bytes,
+    )
     seed = random.SystemRandom().randrange(1 << 32)
     print(f"seed {seed}")
     rng = random.Random(seed)
@@ -128,11 +132,8 @@ async def test_restore_prints_a_position_that_other_members_can_use(
     assert ids[0] == ids[1] != ids[2], "members of different points must reject each other"
 
 
-async def test_partial_segments_of_a_crashed_writer_are_ignored(
-    archive: ArchiveHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for name in ("_SEGMENT_BYTES", "_MAX_BLOCK_BYTES", "_STEP_BYTES"):
-        monkeypatch.setattr(writer, name, 100)
+async def test_partial_segments_of_a_crashed_writer_are_ignored(archive: ArchiveHarness) -> None:
+    archive.limits = replace(archive.limits, segment_bytes=100, max_block_bytes=100, step_bytes=100)
     async with archive.run_member("data") as member:
         await archive.put(member, b"before")
         before = len(archive.objects("*.segments"))

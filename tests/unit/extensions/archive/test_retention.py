@@ -1,5 +1,7 @@
 """The guards that prevent retention and segment merging from destroying a backup."""
 
+from dataclasses import replace
+
 import pytest
 
 from rusd.extensions.archive import leader, retention
@@ -167,9 +169,8 @@ async def test_failed_deletion_is_a_warning_and_archiving_continues(
 
 
 @pytest.fixture
-def small_merges(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(retention, "_MAX_SEGMENTS_PER_MERGE", 4)
-    monkeypatch.setattr(retention, "_UNMERGED_SEGMENTS", 2)
+def small_merges(archive: ArchiveHarness) -> None:
+    archive.limits = replace(archive.limits, max_segments_per_merge=4, unmerged_segments=2)
 
 
 @pytest.mark.usefixtures("small_merges")
@@ -201,5 +202,5 @@ async def test_merge_deletes_nothing_without_a_valid_replacement(
     (listing,) = list_archive(store).values()
     if problem == "missing-source":
         group.pop(1).unlink()
-    assert retention.merge_segments(store, Keyring(), listing, store.delete)
+    assert retention.merge_segments(store, Keyring(), listing, store.delete, archive.limits)
     assert all(path.exists() for path in group)

@@ -1,6 +1,7 @@
 """`rusd archive verify` compares keys, leases and auth, up to the newest point."""
 
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -45,9 +46,7 @@ async def test_verify_fails_if_the_restore_omits_something(
     reason: str,
 ) -> None:
     """Either the cluster has hashed the changes since the base backup, or only counted them."""
-    monkeypatch.setattr(
-        "rusd.extensions.archive.leader._MIN_DIGEST_INTERVAL_S", 0.02 if is_hashed else HOUR_S
-    )
+    archive.limits = replace(archive.limits, min_digest_interval_s=0.02 if is_hashed else HOUR_S)
     monkeypatch.setattr(
         "rusd.extensions.archive.leader._MAX_DIGEST_INTERVAL_S", 0.02 if is_hashed else HOUR_S
     )

@@ -1,6 +1,7 @@
 """An interrupted segment or digest releases its iterators, which pin RocksDB's files."""
 
 import asyncio
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -47,7 +48,7 @@ async def test_canceled_digest_releases_the_database(
             started.set()
 
     monkeypatch.setattr(digest, "_ROWS_PER_STEP", 1)
-    monkeypatch.setattr(leader, "_MIN_DIGEST_INTERVAL_S", 0.02)
+    archive.limits = replace(archive.limits, min_digest_interval_s=0.02)
     monkeypatch.setattr(leader, "_MAX_DIGEST_INTERVAL_S", 0.02)
     with find_cyclic_garbage():
         async with archive.run_member("data") as member:

@@ -15,7 +15,7 @@ from rusd.extensions.audit.auditor import MAX_REJECTED_TARGETS
 from rusd.extensions.audit.fields import MAX_FIELD_BYTES
 from rusd.node.linearizable_read import ReadCallback
 from rusd.pb import rpc_pb2 as rpc
-from rusd.runtime import replicated_rules as rules
+from rusd.runtime.replicated_rules import KeyCountRules
 from rusd.statemachine.entry import RequestKind
 from rusd.wire.service import RequestHeaders, UnaryMethod
 from tests.support.api.audit import REMOTE, audited_member, columns, read_lines
@@ -168,7 +168,7 @@ async def test_prefix_filter_keeps_overlapping_ranges_and_denials(tmp_path: Path
         assert columns(await audited.new_lines(), "key") == [("x1",), ("b",), ("x2",), ("x3",)]
 
 
-@pytest.mark.parametrize("count", [1, rules.MAX_SMALL_REQUEST_KEYS + 1])
+@pytest.mark.parametrize("count", [1, KeyCountRules().max_small_request_keys + 1])
 async def test_keys_deleted_with_a_lease_are_recorded(tmp_path: Path, count: int) -> None:
     keys = sorted(b"m/%d" % number for number in range(count))
     flags = "--audit-log-prefixes=m/", f"--max-txn-ops={count + 1}"

@@ -12,7 +12,7 @@ from rusd.mvcc.execution.txn import TxnPlan
 from rusd.mvcc.execution.txn_executor import apply_txn
 from rusd.mvcc.store.errors import CorruptBackendError, FutureRevisionError
 from rusd.pb import rpc_pb2 as rpc
-from rusd.runtime import replicated_rules as rules
+from rusd.runtime.replicated_rules import KeyCountRules
 from rusd.runtime.steps import run_to_completion
 from tests.support.inprocess_member import running
 from tests.support.mvcc.keyspace_harness import KeyspaceHarness, apply_to_completion
@@ -31,7 +31,7 @@ def always_pausing(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_only_a_txn_that_may_write_enters_the_log(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         await member.request_all(
-            *(put(b"a%d" % n) for n in range(rules.MAX_SMALL_REQUEST_KEYS + 1))
+            *(put(b"a%d" % n) for n in range(KeyCountRules().max_small_request_keys + 1))
         )
         read = txn(_LIST, compare=[_UNCHANGED])
         for request, is_write in (

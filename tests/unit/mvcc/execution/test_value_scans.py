@@ -10,8 +10,8 @@ from rusd.mvcc.execution import txn_executor, write_estimate
 from rusd.mvcc.execution.txn import TxnPlan
 from rusd.mvcc.execution.txn_executor import apply_txn
 from rusd.pb import rpc_pb2 as rpc
-from rusd.runtime import replicated_rules as rules
 from tests.support.inprocess_member import running
+from tests.support.limits import with_rules
 from tests.support.prefix_quota_requests import put, txn
 from tests.support.users import AuthUsers, IdentifiedClient
 
@@ -45,9 +45,8 @@ async def test_txn_that_scans_too_many_bytes_is_not_proposed(tmp_path: Path) -> 
 async def test_txn_is_charged_only_for_the_keys_that_it_visits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rules, "MAX_SMALL_REQUEST_KEYS", 1)
     monkeypatch.setattr(write_estimate, "MAX_TXN_REVISITED_KEYS", 10)
-    async with running(tmp_path) as member:
+    async with running(tmp_path, environment=with_rules(max_small_request_keys=1)) as member:
         await member.request_all(*(put(b"a%02d" % number) for number in range(50)))
 
         def read(**options: Any) -> rpc.RangeRequest:

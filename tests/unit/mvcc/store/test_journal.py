@@ -2,10 +2,9 @@
 
 from pathlib import Path
 
-import pytest
-
-from rusd.mvcc.store import journal
 from rusd.mvcc.store.journal import JournalMark, StateChange, mark_at, read_journal
+from rusd.mvcc.store.limits import KeyspaceLimits
+from rusd.node.environment import Environment
 from rusd.node.proposal import ProposalWaiter
 from rusd.pb.rpc_pb2 import LeaseGrantRequest, LeaseRevokeRequest, PutRequest
 from rusd.statemachine.archive import SETTINGS_ROW, ArchiveUpdate
@@ -68,10 +67,9 @@ async def test_stale_settings_update_keeps_the_journal(tmp_path: Path) -> None:
         assert not journal_rows(member)
 
 
-async def test_journal_is_truncated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(journal, "_RETAINED_ENTRIES", 10)
-    monkeypatch.setattr(journal, "_TRUNCATION_STEP_ENTRIES", 4)
-    async with running(tmp_path) as member:
+async def test_journal_is_truncated(tmp_path: Path) -> None:
+    limits = KeyspaceLimits(journal_entries=10, journal_step_entries=4)
+    async with running(tmp_path, environment=Environment(keyspace_limits=limits)) as member:
         await update_settings(member, b"", _SETTINGS)
         for _ in range(40):
             await member.request(PutRequest(key=b"k"))

@@ -2,6 +2,7 @@
 
 import sys
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
@@ -29,8 +30,8 @@ from rusd.pb.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
-from rusd.runtime import replicated_rules as rules
 from rusd.runtime.steps import Steps, run_to_completion
+from tests.support.limits import limits_with_rules
 from tests.support.mvcc import requests
 from tests.support.mvcc.history_checks import check_history, check_history_queries
 from tests.support.mvcc.keyspace_harness import (
@@ -49,6 +50,10 @@ from tests.support.prefix_quota_requests import put, txn
 RANGE_ALL_KEYS = RangeRequest(key=b"\x00", range_end=b"\x00")
 
 
+_LIMITS = limits_with_rules(max_unprepared_keys=1, staged_keys_per_step=5, max_block_keys=2)
+open_harness = partial(KeyspaceHarness, limits=_LIMITS)
+
+
 @pytest.fixture(autouse=True)
 def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lowers all step sizes, so that short tests yield often."""
@@ -63,9 +68,6 @@ def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rusd.mvcc.store.rows.LARGE_KV_BYTES", 500)
     monkeypatch.setattr(state_module, "_CACHE_LOOKUP_BATCH_KEYS", 2)
     monkeypatch.setattr(state_module, "MAX_CACHE_MISSES_PER_BATCH", 1)
-    monkeypatch.setattr(rules, "STAGED_KEYS_PER_STEP", 5)
-    monkeypatch.setattr(rules, "MAX_BLOCK_KEYS", 2)
-    monkeypatch.setattr(rules, "MAX_UNPREPARED_KEYS", 1)
     monkeypatch.setattr(txn_executor, "_KEYS_PER_STEP", 2)
     monkeypatch.setattr(hashing, "_BYTES_PER_STEP", 800)
 
@@ -121,9 +123,10 @@ def read_streamed(harness: KeyspaceHarness, request: RangeRequest) -> ResponseOr
 class KeyspaceAndModel:
     """A keyspace and its model, which receive the same requests."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, **rules: int) -> None:
+        self._limits = limits_with_rules(_LIMITS, **rules)
         self.model = KeyspaceModel(set(LEASES))
-        self.harness = KeyspaceHarness(directory, LEASES, cache=10_000)
+        self.harness = open_harness(directory, LEASES, cache=10_000, limits=self._limits)
         self.reads: list[tuple[Steps[bytes], ResponseOrErrorType]] = []
         self.physical_compaction: Any = None
 
@@ -186,7 +189,7 @@ class KeyspaceAndModel:
         self.physical_compaction = None
         directory = self.harness.engine.path.parent
         self.harness.close()
-        self.harness = KeyspaceHarness(directory, LEASES, cache=10_000)
+        self.harness = open_harness(directory, LEASES, cache=10_000, limits=self._limits)
 
     def install_snapshot(self, script: list[Any]) -> None:
         """Installs a snapshot of a keyspace that is ahead by `script`. Reads in progress
@@ -268,10 +271,9 @@ def test_keyspace_matches_model(script: list[Any], step_s: float, large: int) ->
     with (
         pytest.MonkeyPatch.context() as monkeypatch,
         fresh_directory() as directory,
-        closing(KeyspaceAndModel(directory)) as pair,
+        closing(KeyspaceAndModel(directory, max_small_request_keys=large)) as pair,
     ):
         monkeypatch.setattr("rusd.runtime.steps.STEP_DURATION_S", step_s)
-        monkeypatch.setattr(rules, "MAX_SMALL_REQUEST_KEYS", large)
         for step in script:
             run_step(pair, step)
         pair.check()
@@ -281,14 +283,16 @@ def test_keyspace_matches_model(script: list[Any], step_s: float, large: int) ->
 
 @pytest.mark.parametrize("put_keys", [b"a", b"d", b"e", b"z", b"bcdj"])
 def test_txn_that_deletes_its_own_puts_has_one_history_whether_large_or_small(
-    monkeypatch: pytest.MonkeyPatch, put_keys: bytes
+    put_keys: bytes,
 ) -> None:
     delete = DeleteRangeRequest(key=b"a", range_end=b"~", prev_kv=True)
     request = txn(txn(*(put(bytes([key]), 2) for key in put_keys)), txn(delete), put(b"~"))
     hashes = set()
     for max_small_keys in 2000, 1:
-        monkeypatch.setattr(rules, "MAX_SMALL_REQUEST_KEYS", max_small_keys)
-        with fresh_directory() as directory, closing(KeyspaceAndModel(directory)) as pair:
+        with (
+            fresh_directory() as directory,
+            closing(KeyspaceAndModel(directory, max_small_request_keys=max_small_keys)) as pair,
+        ):
             for key in b"bdfhj":
                 pair.execute(put(bytes([key])))
             pair.execute(request)
@@ -301,11 +305,13 @@ def test_txn_that_deletes_its_own_puts_has_one_history_whether_large_or_small(
 
 
 def test_hash_ignores_staged_tombstones(tmp_path: Path) -> None:
-    harness = KeyspaceHarness(tmp_path)
+    harness = open_harness(tmp_path)
     for number in range(20):
         harness.execute(PutRequest(key=b"%d" % number))
     expected = [harness.hash_keys(), harness.hash_keys(10), harness.hash()]
-    steps = stage_tombstones(harness.keyspace.state, list(harness.keyspace.state.keys), 0)
+    steps = stage_tombstones(
+        harness.keyspace.state, list(harness.keyspace.state.keys), 0, _LIMITS.rules
+    )
     next(steps)
     assert [harness.hash_keys(), harness.hash_keys(10), harness.hash()] == expected
     harness.close()
@@ -339,7 +345,7 @@ def test_hash_differs_for_different_histories(tmp_path: Path) -> None:
     key_hashes = set()
     history_hashes = set()
     for number, script in enumerate(scripts):
-        with closing(KeyspaceHarness(tmp_path / str(number), LEASES)) as harness:
+        with closing(open_harness(tmp_path / str(number), LEASES)) as harness:
             for request in script:
                 harness.execute(request)
             key_hashes.add(harness.hash_keys())
@@ -350,7 +356,7 @@ def test_hash_differs_for_different_histories(tmp_path: Path) -> None:
 @pytest.mark.parametrize("take", [hashing.hash_history, hashing.hash_keys])
 @pytest.mark.parametrize("back", [0, 10])
 def test_hash_is_isolated_from_concurrent_writes(tmp_path: Path, take: Any, back: int) -> None:
-    harness = KeyspaceHarness(tmp_path)
+    harness = open_harness(tmp_path)
     for number in range(20):
         harness.execute(PutRequest(key=b"%d" % (number % 7), value=b"%d" % number * 300))
     harness.keyspace.write()
@@ -372,7 +378,7 @@ def test_physical_compaction_keeps_only_readable_rows(tmp_path: Path) -> None:
 
     A tombstone stays only while a watcher may start at it.
     """
-    harness = KeyspaceHarness(tmp_path)
+    harness = open_harness(tmp_path)
     for number in range(50):
         harness.execute(PutRequest(key=b"kept", value=b"%d" % number))
         harness.execute(PutRequest(key=b"gone", value=b"%d" % number))
@@ -390,7 +396,7 @@ def test_physical_compaction_keeps_only_readable_rows(tmp_path: Path) -> None:
 
 def test_physical_compaction_step_is_bounded_in_bytes(tmp_path: Path) -> None:
     """The values may have to be read from disk, which blocks the event loop."""
-    harness = KeyspaceHarness(tmp_path)
+    harness = open_harness(tmp_path)
     for _ in range(10):
         harness.execute(PutRequest(key=b"k", value=bytes(300_000)))
     harness.compact(harness.keyspace.revision)
@@ -400,12 +406,12 @@ def test_physical_compaction_step_is_bounded_in_bytes(tmp_path: Path) -> None:
 
 
 def test_range_does_not_cache_stale_values(tmp_path: Path) -> None:
-    harness = KeyspaceHarness(tmp_path)
+    harness = open_harness(tmp_path)
     keys = [b"a", b"b", b"c"]
     for key in keys:
         harness.execute(PutRequest(key=key, value=b"old"))
     harness.close()
-    harness = KeyspaceHarness(tmp_path)
+    harness = open_harness(tmp_path)
     assert harness.keyspace.state.cached_range(b"a", 3, 1 << 20) is None
     read = read_range(harness.keyspace, RANGE_ALL_KEYS)
     next(read)
@@ -422,7 +428,7 @@ def test_range_does_not_cache_stale_values(tmp_path: Path) -> None:
 
 
 def test_limit_and_count_only_read_no_extra_values(tmp_path: Path) -> None:
-    harness = KeyspaceHarness(tmp_path)
+    harness = open_harness(tmp_path)
     for number in range(1000):
         harness.keyspace.put(b"%04d" % number, b"v" * 100, 0)
     harness.keyspace.end_txn()
@@ -437,10 +443,10 @@ def test_limit_and_count_only_read_no_extra_values(tmp_path: Path) -> None:
 
 
 def test_get_raises_if_backend_lacks_an_indexed_key(tmp_path: Path) -> None:
-    harness = KeyspaceHarness(tmp_path, cache=0)
+    harness = open_harness(tmp_path, cache=0)
     harness.execute(PutRequest(key=b"a"))
     harness.close()
-    harness = KeyspaceHarness(tmp_path)
+    harness = open_harness(tmp_path)
     harness.engine.tables.events.delete_range(b"", b"\xff")
     assert harness.keyspace.get(b"a"), "a small value has a second copy"
     harness.keyspace.state.young_cache.clear()
@@ -451,7 +457,7 @@ def test_get_raises_if_backend_lacks_an_indexed_key(tmp_path: Path) -> None:
 
 
 def test_large_value_is_stored_once(tmp_path: Path) -> None:
-    with closing(KeyspaceHarness(tmp_path)) as harness:
+    with closing(open_harness(tmp_path)) as harness:
         for number in range(6):
             harness.execute(
                 PutRequest(key=b"k%d" % number, value=b"v" * (1000 if number % 2 else 100))
@@ -462,7 +468,7 @@ def test_large_value_is_stored_once(tmp_path: Path) -> None:
 
 
 def test_compare_with_unknown_target_counts_as_equal(tmp_path: Path) -> None:
-    harness = KeyspaceHarness(tmp_path)
+    harness = open_harness(tmp_path)
     harness.execute(PutRequest(key=b"a"))
     for key in (b"a", b"missing"):
         holds = []
@@ -483,7 +489,7 @@ def test_history_hash_is_independent_of_physical_compaction_timing(
         fresh_directory() as one,
         fresh_directory() as two,
         closing(KeyspaceAndModel(one)) as pair,
-        closing(KeyspaceHarness(two, LEASES)) as others,
+        closing(open_harness(two, LEASES)) as others,
     ):
         compactions: list[int] = []
         for request in script:
@@ -536,7 +542,7 @@ def test_key_hash_is_independent_of_compaction(script: list[Any], data: st.DataO
         fresh_directory() as one,
         fresh_directory() as two,
         closing(KeyspaceAndModel(one)) as pair,
-        closing(KeyspaceHarness(two, LEASES)) as other,
+        closing(open_harness(two, LEASES)) as other,
     ):
         first = {1: pair.harness.hash_keys()}
         for request in script:
@@ -560,7 +566,7 @@ def test_key_hash_is_independent_of_compaction(script: list[Any], data: st.DataO
 
 
 def test_value_cache_stays_bounded_with_tiny_values(tmp_path: Path) -> None:
-    harness = KeyspaceHarness(tmp_path, cache=1 << 18)
+    harness = open_harness(tmp_path, cache=1 << 18)
     keyspace = harness.keyspace
     content = harness.keyspace.state
     for number in range(10_000):
@@ -574,7 +580,7 @@ def test_value_cache_stays_bounded_with_tiny_values(tmp_path: Path) -> None:
 
 
 def test_long_keys_are_charged_for_their_copies_in_rocksdb(tmp_path: Path) -> None:
-    with closing(KeyspaceHarness(tmp_path)) as harness:
+    with closing(open_harness(tmp_path)) as harness:
         harness.execute(PutRequest(key=b"a" * 4000))
         short_bytes = harness.keyspace.index_bytes
         harness.execute(PutRequest(key=b"b" * 100_000))
@@ -588,7 +594,7 @@ def test_long_keys_are_charged_for_their_copies_in_rocksdb(tmp_path: Path) -> No
 
 def test_cleared_durable_log_position_stays_cleared_after_a_restart(tmp_path: Path) -> None:
     """Otherwise recovery would excuse a WAL that has lost entries."""
-    with closing(KeyspaceHarness(tmp_path)) as harness:
+    with closing(open_harness(tmp_path)) as harness:
         keyspace = harness.keyspace
         for position in DurableLogPosition(3, 1), None:
             keyspace.set_durable_log_position(position)

@@ -8,8 +8,10 @@ import pytest
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.quota_pb2 import PrefixQuota, QuotaDeleteRequest, QuotaListRequest
 from rusd.runtime import replicated_rules as rules
+from rusd.runtime.replicated_rules import KeyCountRules
 from rusd.wire.grpc import Code, Status
 from tests.support.inprocess_member import RunningMember, running, until
+from tests.support.limits import limits_with_rules, with_rules
 from tests.support.mvcc.prefix_quota_recount import recount, tracked_usage
 from tests.support.prefix_quota_requests import delete_prefix, if_exists, put, swap, txn
 
@@ -128,29 +130,24 @@ async def test_list_shows_the_fullest_children(tmp_path: Path) -> None:
     [delete_prefix(b"a/"), rpc.LeaseRevokeRequest(ID=7), txn(put(b"b"), delete_prefix(b"a/"))],
     ids=["range", "lease", "txn"],
 )
-async def test_bulk_delete_frees_exactly_the_counted_keys(
-    tmp_path: Path, delete: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_bulk_delete_frees_exactly_the_counted_keys(tmp_path: Path, delete: Any) -> None:
     async with running(tmp_path) as member:
         await accept(member, rpc.LeaseGrantRequest(ID=7, TTL=60))
-        keys = [b"a/%d/%d" % (n % 3, n) for n in range(rules.MAX_SMALL_REQUEST_KEYS + 1)]
+        keys = [b"a/%d/%d" % (n % 3, n) for n in range(KeyCountRules().max_small_request_keys + 1)]
         await member.request_all(*(put(key, lease=7) for key in keys))
         await accept(member, PrefixQuota(max_keys=1))
         member.stop_background_jobs()
-        monkeypatch.setattr(rules, "QUOTA_KEYS_PER_COUNT", 1000)
+        member.keyspace.limits = limits_with_rules(quota_keys_per_count=1000)
         await accept(member, PrefixQuota(prefix=b"a/", each_child=True, max_keys=1), delete)
 
 
-async def test_counting_continues_between_writes_and_after_restart(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(rules, "QUOTA_KEYS_PER_COUNT", 2)
-    async with running(tmp_path) as member:
+async def test_counting_continues_between_writes_and_after_restart(tmp_path: Path) -> None:
+    async with running(tmp_path, environment=with_rules(quota_keys_per_count=2)) as member:
         member.stop_background_jobs()
         await accept(member, txn(*(put(b"%d" % n) for n in range(9))), PrefixQuota(max_keys=9))
         await accept(member, put(b"00"), put(b"2", 9), put(b"9"), delete_prefix(b"5"))
         assert (await member.request(QuotaListRequest())).quotas[0].is_counting
-    async with running(tmp_path) as member:
+    async with running(tmp_path, environment=with_rules(quota_keys_per_count=2)) as member:
         await until(lambda: member.keyspace.quotas.next_uncounted() is None, "all keys counted")
         await accept(member, delete_prefix(b"1"))
         await reject(member, put(b"new"), "")

@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import closing
+from dataclasses import replace
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -12,15 +13,15 @@ from hypothesis import strategies as st
 
 from rusd.maintenance.compactor import Compactor
 from rusd.mvcc.store.encoding import range_end
+from rusd.mvcc.store.limits import KeyspaceLimits
 from rusd.mvcc.watch import hub as watch
 from rusd.mvcc.watch import watch_events
 from rusd.mvcc.watch.hub import Watcher, WatchHub
 from rusd.mvcc.watch.watch_events import EventBatch, EventChunk, WatchFilter
 from rusd.pb.kv_pb2 import Event
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, WatchResponse
-from rusd.runtime import replicated_rules as rules
 from rusd.runtime.log import NULL_LOGGER
-from rusd.runtime.replicated_rules import MAX_SMALL_REQUEST_KEYS
+from rusd.runtime.replicated_rules import KeyCountRules
 from tests.support.inprocess_member import ManualClock, until
 from tests.support.mvcc import requests
 from tests.support.mvcc.keyspace_harness import FEWER_EXAMPLES, KeyspaceHarness, fresh_directory
@@ -29,22 +30,30 @@ from tests.support.mvcc.requests import LEASES
 from tests.support.mvcc.slow_disk import SlowDisk
 from tests.unit.mvcc.store.test_keyspace import execute_on_model
 
+MAX_SMALL_REQUEST_KEYS = KeyCountRules().max_small_request_keys
+_LIMITS = KeyspaceLimits(
+    KeyCountRules(max_small_request_keys=1),
+    watchers_per_step=1,
+    max_queued_bytes=1000,
+    max_chunk_bytes=60,
+    max_recent_events_bytes=2000,
+    history_batch_revisions=4,
+)
+
+
+def open_harness(directory: Path, leases: tuple[int, ...] = (), **limits: Any) -> KeyspaceHarness:
+    return KeyspaceHarness(directory, leases, limits=replace(_LIMITS, **limits))
+
 
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lowers all limits, so that short tests reach them."""
-    monkeypatch.setattr(watch_events, "_HISTORY_BATCH_REVISIONS", 4)
     monkeypatch.setattr(watch_events, "_HISTORY_BATCH_BYTES", 500)
     monkeypatch.setattr(watch_events, "_MAX_LOADED_BATCHES", 2)
-    monkeypatch.setattr(watch_events, "_MAX_RECENT_EVENTS_BYTES", 2000)
-    monkeypatch.setattr(watch_events, "_MAX_CHUNK_BYTES", 60)
     monkeypatch.setattr(watch_events, "_MAX_LINEAR_SCAN_CHANGES", 2)
     monkeypatch.setattr(watch_events, "_MAX_FIRST_LINEAR_SCAN_CHANGES", 4)
-    monkeypatch.setattr(rules, "MAX_SMALL_REQUEST_KEYS", 1)
-    monkeypatch.setattr(watch, "_WATCHERS_PER_STEP", 1)
     monkeypatch.setattr("rusd.runtime.steps.STEP_DURATION_S", 0.0)
     monkeypatch.setattr("rusd.runtime.steps.ITERATION_BUDGET_S", 0.0)
-    monkeypatch.setattr(watch, "_MAX_QUEUED_BYTES", 1000)
 
 
 class RecordingSink:
@@ -273,7 +282,7 @@ class WatchScenario:
 @given(st.lists(steps, min_size=25, max_size=50))
 def test_every_watcher_gets_its_events_once_and_in_order(script: list[Any]) -> None:
     async def test() -> None:
-        with fresh_directory() as directory, closing(KeyspaceHarness(directory, LEASES)) as harness:
+        with fresh_directory() as directory, closing(open_harness(directory, LEASES)) as harness:
             scenario = WatchScenario(harness)
             for step in script:
                 await scenario.run_step(step)
@@ -326,7 +335,7 @@ def cached_batches(hub: WatchHub) -> list[EventBatch]:
 
 
 async def test_slow_watcher_uses_bounded_memory(tmp_path: Path) -> None:
-    with closing(KeyspaceHarness(tmp_path)) as harness:
+    with closing(open_harness(tmp_path)) as harness:
         hub = WatchHub(harness.keyspace)
         slow = RecordingSink()
         quick = RecordingSink()
@@ -361,10 +370,9 @@ async def test_event_history_is_loaded_in_bounded_batches(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """However large the values, a batch ends with the transaction that takes it over the limit."""
-    monkeypatch.setattr(watch_events, "_HISTORY_BATCH_REVISIONS", 32)
     monkeypatch.setattr(watch_events, "_HISTORY_BATCH_BYTES", 10_000)
 
-    with closing(KeyspaceHarness(tmp_path)) as harness:
+    with closing(open_harness(tmp_path, history_batch_revisions=32)) as harness:
         hub = WatchHub(harness.keyspace)
         clients = [RecordingSink() for _ in range(3)]
         put_many(harness, hub, 100, b"v" * 5000)
@@ -378,7 +386,7 @@ async def test_event_history_is_loaded_in_bounded_batches(
 
 
 async def test_long_catch_up_does_not_starve_other_watchers(tmp_path: Path) -> None:
-    with closing(KeyspaceHarness(tmp_path)) as harness:
+    with closing(open_harness(tmp_path)) as harness:
         hub = WatchHub(harness.keyspace)
         long = RecordingSink()
         short = RecordingSink()
@@ -392,7 +400,7 @@ async def test_long_catch_up_does_not_starve_other_watchers(tmp_path: Path) -> N
 
 async def test_broadcast_to_many_watchers_yields_to_event_loop(tmp_path: Path) -> None:
     """Puts applied during the broadcast reach each watcher in one message, in order."""
-    with closing(KeyspaceHarness(tmp_path)) as harness:
+    with closing(open_harness(tmp_path)) as harness:
         hub = WatchHub(harness.keyspace)
         client = RecordingSink()
         count = 100
@@ -423,7 +431,7 @@ async def test_failed_broadcast_loses_no_events(tmp_path: Path) -> None:
                 raise ZeroDivisionError
             super().deliver(watcher, chunk)
 
-    with closing(KeyspaceHarness(tmp_path)) as harness:
+    with closing(open_harness(tmp_path)) as harness:
         hub = WatchHub(harness.keyspace)
         clients = [RecordingSink(), Failing(), RecordingSink()]
         for number, client in enumerate(clients):
@@ -438,15 +446,11 @@ async def test_failed_broadcast_loses_no_events(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("count", [MAX_SMALL_REQUEST_KEYS // 2, MAX_SMALL_REQUEST_KEYS * 3 // 2])
-async def test_large_delete_is_delivered_incrementally(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, count: int
-) -> None:
+async def test_large_delete_is_delivered_incrementally(tmp_path: Path, count: int) -> None:
     """A response may have a million events with `prev_kv`. Those of a bulk delete are not in
     memory.
     """
-    monkeypatch.setattr(rules, "MAX_SMALL_REQUEST_KEYS", MAX_SMALL_REQUEST_KEYS)
-
-    with closing(KeyspaceHarness(tmp_path)) as harness:
+    with closing(open_harness(tmp_path, rules=KeyCountRules())) as harness:
         hub = WatchHub(harness.keyspace)
         live = RecordingSink()
         late = RecordingSink()
@@ -479,12 +483,16 @@ async def test_new_watcher_misses_no_event_after_bulk_delete(
     """Either there is no watcher, or the last one is removed while the delete's events are
     loaded.
     """
-    monkeypatch.setattr(rules, "MAX_SMALL_REQUEST_KEYS", MAX_SMALL_REQUEST_KEYS)
-    monkeypatch.setattr(watch_events, "_MAX_RECENT_EVENTS_BYTES", 1 << 24)
     monkeypatch.setattr(watch_events, "_HISTORY_BATCH_BYTES", 1 << 20)
-    monkeypatch.setattr(watch_events, "_HISTORY_BATCH_REVISIONS", 512)
 
-    with closing(KeyspaceHarness(tmp_path)) as harness:
+    with closing(
+        open_harness(
+            tmp_path,
+            rules=KeyCountRules(),
+            max_recent_events_bytes=1 << 24,
+            history_batch_revisions=512,
+        )
+    ) as harness:
         hub = WatchHub(harness.keyspace)
         client = RecordingSink()
         for number in range(MAX_SMALL_REQUEST_KEYS + 1):
@@ -511,7 +519,7 @@ async def test_new_watcher_misses_no_event_after_bulk_delete(
 
 
 async def test_watcher_that_waits_for_the_disk_does_not_block_writes(tmp_path: Path) -> None:
-    with closing(KeyspaceHarness(tmp_path)) as harness:
+    with closing(open_harness(tmp_path)) as harness:
         keyspace = harness.keyspace
         keys = [b"%02d" % number for number in range(20)]
         for key in keys:
@@ -538,7 +546,7 @@ async def test_watcher_that_waits_for_the_disk_does_not_block_writes(tmp_path: P
 async def test_overlapping_watchers_never_make_a_write_deliver_to_all(
     tmp_path: Path, capacity: int
 ) -> None:
-    with closing(KeyspaceHarness(tmp_path)) as harness:
+    with closing(open_harness(tmp_path)) as harness:
         hub = WatchHub(harness.keyspace)
         heavy = RecordingSink()
         heavy.capacity = capacity
@@ -557,7 +565,7 @@ async def test_overlapping_watchers_never_make_a_write_deliver_to_all(
 
 
 async def test_congested_stream_keeps_its_unaffected_watchers_synced(tmp_path: Path) -> None:
-    with closing(KeyspaceHarness(tmp_path)) as harness:
+    with closing(open_harness(tmp_path)) as harness:
         hub = WatchHub(harness.keyspace)
         sink = RecordingSink()
         sink.capacity = 0
@@ -608,7 +616,7 @@ BULK_DELETES = (
 async def test_up_to_date_watcher_gets_bulk_deletes_across_a_compaction(
     tmp_path: Path, capacity: int
 ) -> None:
-    with closing(KeyspaceHarness(tmp_path)) as harness:
+    with closing(open_harness(tmp_path)) as harness:
         sink = RecordingSink()
         sink.capacity = capacity
         site = CompactingHub(harness, sink)
@@ -629,7 +637,7 @@ async def test_up_to_date_watcher_gets_bulk_deletes_across_a_compaction(
 async def test_slow_watcher_does_not_hold_back_a_compaction(
     tmp_path: Path, is_cached: bool
 ) -> None:
-    with closing(KeyspaceHarness(tmp_path)) as harness:
+    with closing(open_harness(tmp_path)) as harness:
         sink = RecordingSink()
         sink.capacity = 0
         site = CompactingHub(harness, sink)
@@ -645,7 +653,7 @@ async def test_slow_watcher_does_not_hold_back_a_compaction(
 
 
 async def test_snapshot_in_the_middle_of_an_entry_skips_no_event(tmp_path: Path) -> None:
-    with closing(KeyspaceHarness(tmp_path)) as harness:
+    with closing(open_harness(tmp_path)) as harness:
         sink = RecordingSink()
         site = CompactingHub(harness, sink)
         harness.execute(PutRequest(key=b"before"))
@@ -660,10 +668,9 @@ async def test_snapshot_in_the_middle_of_an_entry_skips_no_event(tmp_path: Path)
 
 @pytest.mark.parametrize("skipped", [0, 2])
 async def test_watcher_starts_at_its_revision_after_the_last_one_left_during_a_bulk_delete(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, skipped: int
+    tmp_path: Path, skipped: int
 ) -> None:
-    monkeypatch.setattr(watch_events, "_MAX_RECENT_EVENTS_BYTES", 1 << 20)
-    with closing(KeyspaceHarness(tmp_path)) as harness:
+    with closing(open_harness(tmp_path, max_recent_events_bytes=1 << 20)) as harness:
         sink = RecordingSink()
         site = CompactingHub(harness, sink)
         for number in range(1000):  # their deletion is loaded in several steps
@@ -687,7 +694,7 @@ async def test_watcher_starts_at_its_revision_after_the_last_one_left_during_a_b
 
 
 async def test_prev_kv_of_a_key_that_changes_twice_is_from_before_the_txn(tmp_path: Path) -> None:
-    with closing(KeyspaceHarness(tmp_path)) as harness:
+    with closing(open_harness(tmp_path)) as harness:
         sink = RecordingSink()
         site = CompactingHub(harness, sink)
         harness.keyspace.put(b"a1", b"temporary", 0)

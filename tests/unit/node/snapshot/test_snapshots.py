@@ -31,6 +31,7 @@ from tests.support.crash_injection import run_until_crash
 from tests.support.files import copy_consistently
 from tests.support.gc_cycles import find_cyclic_garbage
 from tests.support.inprocess_member import WAIT_TIMEOUT_S, until
+from tests.support.limits import SMALL_WAL
 from tests.support.node.snapshot.transferring import (
     SENDER,
     SnapshotPeer,
@@ -304,7 +305,7 @@ RecoveredContent = tuple[dict[bytes, bytes | None], int, int, int]
 def recover_content(directory: Path) -> RecoveredContent:
     """Recovers a member from `directory`, and returns its state."""
     engine = Engine(directory)
-    wal = Wal(directory / "wal")
+    wal = Wal(directory / "wal", limits=SMALL_WAL)
     log = Logger(outputs=())
     applier, persisted = recover(engine, wal, Lessor(lambda: 0.0), None, log)
     keyspace = applier.keyspace
@@ -361,7 +362,7 @@ async def test_snapshot_install_is_atomic_across_crashes(tmp_path: Path, behind:
     finished_ = False
     while not finished_:
         crash = shutil.copytree(tmp_path / "base", tmp_path / "crash")
-        wal = Wal(crash / "wal")
+        wal = Wal(crash / "wal", limits=SMALL_WAL)
         install = StagedSnapshot(snapshot, crash / name, lambda: None, lambda: None).install
         finished_ = not run_until_crash(partial(install, wal), len(outcomes), steps)
         found = recover_content(crash)

@@ -3,6 +3,7 @@ memory.
 """
 
 import asyncio
+from collections.abc import Callable
 from itertools import count
 
 import pytest
@@ -43,18 +44,19 @@ async def wait_until_idle(memory: InMemoryConnection) -> None:
 
 
 @pytest.fixture
-def counting_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+def counting_clock(monkeypatch: pytest.MonkeyPatch) -> Callable[[], float]:
     """Makes each reading of the clock take 10 µs, however fast the machine is."""
     clock = count(1.0, 10e-6).__next__
-    for module in ("round_robin", "http2.calls"):
-        monkeypatch.setattr(f"rusd.wire.{module}.monotonic", clock)
+    monkeypatch.setattr("rusd.wire.http2.calls.monotonic", clock)
+    return clock
 
 
-@pytest.mark.usefixtures("counting_clock")
 @pytest.mark.parametrize("together", [True, False])
-async def test_message_burst_yields_to_other_connections_without_loss(together: bool) -> None:
+async def test_message_burst_yields_to_other_connections_without_loss(
+    counting_clock: Callable[[], float], together: bool
+) -> None:
     """Covers both many messages per frame and one frame per message."""
-    memory = InMemoryConnection(window=2**20)
+    memory = InMemoryConnection(window=2**20, now=counting_clock)
     other = InMemoryConnection(beside=memory)
     await memory.feed(MAX_WINDOW_UPDATE, memory.headers(1, "Bidi"))
     body = [_BODY] if together else [prefixed(message) for message in _MESSAGES]
@@ -68,10 +70,11 @@ async def test_message_burst_yields_to_other_connections_without_loss(together: 
     assert echoed(memory, 1) == _BODY
 
 
-@pytest.mark.usefixtures("counting_clock")
-async def test_postponed_messages_are_delivered_for_a_whole_step() -> None:
+async def test_postponed_messages_are_delivered_for_a_whole_step(
+    counting_clock: Callable[[], float],
+) -> None:
     """On a starved CPU there is only one step per iteration, and lease renewals must keep up."""
-    memory = InMemoryConnection(window=2**20)
+    memory = InMemoryConnection(window=2**20, now=counting_clock)
     await memory.feed(MAX_WINDOW_UPDATE, memory.headers(1, "Bidi"))
     (stream,) = memory.calls.streams.full_streams()
     memory.connection.data_received(data_frames(1, _BODY, last=True))

@@ -1,0 +1,52 @@
+"""The sizes at which the keyspace and its watchers change strategy."""
+
+from dataclasses import dataclass
+from typing import Final
+
+from rusd.runtime.replicated_rules import KeyCountRules
+
+_PINNED_RULES: Final = KeyCountRules()
+
+
+@dataclass(frozen=True, slots=True)
+class KeyspaceLimits:
+    """The limits of a `Keyspace`. Only tests change them, to reach rare paths with few keys."""
+
+    rules: KeyCountRules = _PINNED_RULES
+
+    journal_entries: int = 250_000
+    """How many of the latest log entries the journal keeps records for, which takes a few MB.
+
+    A new leader can continue the backup archive without a gap only if the archive lags by at most
+    this many entries.
+    """
+    journal_step_entries: int = 4096
+    """How many entries' records the journal deletes at once."""
+
+    # Watches.
+
+    watchers_per_step: int = 256
+    """How many watchers get their events between two checks of whether to yield to the
+    event loop.
+    """
+    max_queued_bytes: int = 16 << 20
+    """The most bytes of events that may queue up while an earlier batch is still being sent to
+    watchers.
+
+    Beyond it, the remaining watchers of that batch become unsynced, which ends its delivery
+    quickly. Beyond twice as much, the queue is dropped, and all watchers catch up from the backend.
+    """
+    max_chunk_bytes: int = 512 << 10
+    """The target size of the events in one WatchResponse. A response ends with the first
+    transaction that exceeds it.
+    """
+    max_prev_kv_bytes: int = 16 << 20
+    """How many bytes of events with previous values are encoded at once, if they can be split."""
+    max_recent_events_bytes: int = 16 << 20
+    history_batch_revisions: int = 512
+    """The number of revisions at which a batch of past events, kept for unsynced watchers to catch
+    up from, is full.
+    """
+
+
+KEYSPACE_LIMITS: Final = KeyspaceLimits()
