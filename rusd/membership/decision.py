@@ -518,9 +518,11 @@ def _decide_with_running_peers(
     if not slots and not is_new and elapsed_s < _MEMBER_ADD_LAG_S:
         return Wait("waiting for the existing cluster to list this member")
     is_awaited = bool(slots) and all(map(_is_unstarted_configured_member, slots))
+    # A peer that the flags name identifies the cluster, even if their other members are outdated.
     if (
         is_awaited
         and not is_new
+        and not (config.auto_rejoin and best.urls in initial_peers(config))
         and (mismatch := _initial_cluster_mismatch(config, best)) is not None
     ):
         return Refuse(mismatch)
@@ -545,14 +547,16 @@ def _decide_with_running_peers(
         if not is_final:
             return _wait_for_replacement()
     # No member will replace this one, so etcd's rules apply.
-    if not is_new and (mismatch := _initial_cluster_mismatch(config, best)) is not None:
-        return Refuse(mismatch)
+    mismatch = None if is_new else _initial_cluster_mismatch(config, best)
     if not slots:
         return Refuse(
             f"{best.display_name} belongs to a cluster that has no member at "
-            f"{', '.join(own_peer_urls(local, config))}: start this one with --join, or with the "
-            "peer URL that `etcdctl member list` shows"
+            f"{', '.join(own_peer_urls(local, config))}. If this member was removed, leave it "
+            "stopped. Otherwise run `etcdctl member add` first, or start it with --join, or with "
+            f"the peer URL that `etcdctl member list` shows{f'; {mismatch}' if mismatch else ''}"
         )
+    if mismatch is not None:
+        return Refuse(mismatch)
     return _join_as_listed_member(
         next(
             (

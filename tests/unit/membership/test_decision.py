@@ -314,8 +314,27 @@ DECISION_CASES = {
             f'last resolver error (resolved urls: "{url(2)}" != "{url(4)}")'
         ),
     ),
-    "added, wrong flags": DecisionCase(
-        EMPTY, [running_peer(1, M3_ADDED)], Refuse, [EXISTING_FLAG, FOUR_MEMBERS_FLAG]
+    "added, wrong flags, manual": DecisionCase(
+        EMPTY,
+        [running_peer(1, M3_ADDED[::2])],
+        Refuse,
+        [EXISTING_FLAG, FOUR_MEMBERS_FLAG, NO_AUTO_REJOIN_FLAG],
+    ),
+    "added, wrong flags, by a cluster that they do not name": DecisionCase(
+        EMPTY, [running_peer(2, M3_ADDED)], Refuse, [EXISTING_FLAG, OTHER_URL_FLAG]
+    ),
+    "added, flags name a removed member": DecisionCase(
+        EMPTY, [running_peer(1, M3_ADDED)], Rejoin, [EXISTING_FLAG, FOUR_MEMBERS_FLAG]
+    ),
+    "added, flags omit a member": DecisionCase(
+        EMPTY, [running_peer(1, M3_ADDED)], Rejoin, [EXISTING_FLAG, TWO_MEMBERS_FLAG]
+    ),
+    "existing, not added": DecisionCase(
+        EMPTY,
+        [running_peer(1, WITHOUT_M3, code=pb.NO_SUCH_MEMBER)],
+        Refuse,
+        [EXISTING_FLAG],
+        text="run `etcdctl member add` first",
     ),
     # A voter that the quorum needs.
     "needed, beside a learner": DecisionCase(
