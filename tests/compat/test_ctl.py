@@ -210,6 +210,13 @@ KV_COMMANDS = [
     ),
     line("get a z --sort-by version --order ascend"),
     line("get a z --sort-by create"),
+    line("--prefix=true get a"),
+    line("--prefix --keys-only=true get a"),
+    line("--limit 1 --hex -w fields get a z --limit 2"),
+    line("--prefix get zzz"),  # takes `get` for the flag's value
+    line("--bogus=1 get a"),
+    line("--peer-urls http://127.0.0.1:1 member update 1"),
+    line("member --learner=true add a"),
     line("get a z --sort-by key --order DESCEND"),
     line("get a --sort-by=x"),
     line("get a --order=x"),

@@ -7,7 +7,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import chdir, contextmanager
 from pathlib import Path
 
 import pytest
@@ -338,3 +338,29 @@ def test_check_perf_runs_in_a_fresh_process(member: Member) -> None:
         return "Throughput" in result.stdout
 
     wait_for(writes_and_reports, TIMEOUT_S, "a run that writes something")
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "--write-out=table snapshot status ../db",
+        "snapshot status ../db -w table",
+        "--data-dir restore snapshot restore ../db",
+        "snapshot --data-dir=a restore ../db --bump-revision 1000000000 --mark-compacted",
+        "--name m1 snapshot restore ../db --initial-cluster m1=http://host1:2380,m2=http://host2:2380"
+        " --initial-cluster-token etcd-cluster-1 --initial-advertise-peer-urls http://host1:2380",
+    ],
+)
+def test_commands_of_the_upstream_guides_work_as_in_etcdutl(
+    member: Member, etcd37_command: tuple[str, ...], tmp_path: Path, command: str
+) -> None:
+    assert run_ctl(member, "snapshot", "save", str(tmp_path / "db")).exit_code == 0
+    (expected := tmp_path / "etcd").mkdir()
+    (actual := tmp_path / "rusd").mkdir()
+    etcdutl = Path(etcd37_command[0]).with_name("etcdutl")
+    output = subprocess.check_output([etcdutl, *command.split()], cwd=expected, text=True)
+    with chdir(actual):
+        result = invoke_cli(ctl, command.split())
+    assert result.exit_code == 0, result.output
+    assert output in result.output
+    assert os.listdir(actual) == os.listdir(expected)

@@ -1,7 +1,7 @@
 """click commands and groups that behave as etcdctl's do.
 
-They accept Go's flag syntax, global flags before or after a command's name, and unique prefixes of
-command names.
+They accept Go's flag syntax, flags before or after a command's name, and unique prefixes of command
+names.
 """
 
 import os
@@ -125,6 +125,27 @@ class CtlGroup(_EtcdctlSyntax, LazyGroup):
             invoke_without_command=True,
             **kwargs,
         )
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        return super().parse_args(ctx, self.command_first(args))
+
+    def command_first(self, args: Sequence[str]) -> list[str]:
+        """Moves the subcommand's name before all flags, so that the subcommand parses them.
+
+        As in cobra's `stripFlags`, a flag that this group does not know is assumed to take a value.
+        """
+        switches = {
+            name for flag in (HELP_FLAG, *self._flags) if flag.is_switch for name in flag.opts
+        }
+        remaining = enumerate(args)
+        for index, arg in remaining:
+            if arg == "--":
+                break
+            if not arg.startswith("-"):
+                return [arg, *args[:index], *args[index + 1 :]]
+            if (arg.startswith("--") or len(arg) == 2) and "=" not in arg and arg not in switches:
+                next(remaining, None)
+        return list(args)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         names = self.list_commands(ctx)
