@@ -6,7 +6,8 @@ They accept what users give to etcd's official image and to Bitnami's
 1. The command may be a program on PATH, such as `etcd`, or only flags.
 2. The data directory defaults to the volume that is mounted, and without flags the member listens
    for clients on all addresses.
-3. A process that starts as root continues as the owner of the data directory.
+3. A member that starts as root continues as the owner of the data directory, and so does a command
+   that changes its data. A restore stays root to read its input, and gives that user the result.
 """
 
 import os
@@ -22,6 +23,7 @@ from rusd.config import ConfigError, load
 from rusd.config.errors import exit_with_config_error
 from rusd.config.loader import HELP_FLAGS, parse_command_line
 from rusd.runtime.files import exists, list_directory
+from rusd.runtime.ownership import RESTORES_FOR_OWNER, owner_of
 
 _ALIASES: Final[Mapping[str, tuple[str, ...]]] = {
     "rusd": (),
@@ -95,6 +97,7 @@ def main() -> NoReturn:
         )
         is_denied = isinstance(error, PermissionError)
         exit_with_config_error(ConfigError(f"{error}{advice if is_denied else ''}"))
+    RESTORES_FOR_OWNER.set(os.getuid() == 0)
     sys.argv = [shutil.which("rusd") or "rusd", *args]
     cli.main()
 
@@ -139,13 +142,6 @@ def check_volumes(data_dir: Path, volumes: Volumes) -> None:
             reject_overlooked_etcd_data(data_dir, directory)
 
 
-def owner_of(data_dir: Path) -> tuple[int, int]:
-    """Returns the user and group IDs of the data, or of the directory in which it is created."""
-    paths = (data_dir / "member", data_dir, *data_dir.parents)
-    status = next(each for each in paths if exists(each)).stat()
-    return status.st_uid, status.st_gid
-
-
 def become_owner(data_dir: Path) -> None:
     """Switches from root to the owner of the data, and makes a new volume private.
 
@@ -188,10 +184,20 @@ def _prepare_member(args: Sequence[str]) -> Path | None:
 
 
 def _data_dir_option(args: Sequence[str]) -> Path | None:
-    """Returns the data directory in which a subcommand creates files that a member must read."""
+    """Returns the data directory whose existing data a subcommand changes, if any."""
+    if args[0] != "conflict" and not _is_defrag(args):
+        return None
     for argument, following in zip(args, (*args[1:], ""), strict=True):
         name, equals, value = argument.partition("=")
         if name == "--data-dir":
             return Path(value if equals else following).absolute()
     from_environment = os.environ.get("ETCD_DATA_DIR") if args[0] == "conflict" else None
     return Path(from_environment).absolute() if from_environment else None
+
+
+def _is_defrag(args: Sequence[str]) -> bool:
+    if args[0] != "ctl":
+        return False
+    from rusd.cli.ctl import ctl  # not needed by the server
+
+    return any("defrag".startswith(name) for name in ctl.command_first(args[1:])[:1])

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Final
 
 from rusd.runtime.files import exists, is_directory, is_regular_file, list_directory
+from rusd.runtime.ownership import RESTORES_FOR_OWNER, owner_of, transfer_tree
 from rusd.storage.datadir import lock_directory, make_directory, sync_directory, wal_directory
 from rusd.storage.wal import read_intact_frames
 
@@ -58,6 +59,9 @@ def staged_restore(data_dir: Path, wal: str) -> Iterator[StagedRestore]:
     wal_dir = wal_directory(data_dir, wal).resolve()
     if wal_dir.is_relative_to(member):
         wal_dir = staging / wal_dir.relative_to(member.parent)
+    owner = owner_of(member.parent) if RESTORES_FOR_OWNER.get() else None
+    new_data_dir = _topmost_missing(member.parent)
+    new_wal_dir = _topmost_missing(wal_dir)
     with ExitStack() as locked, ExitStack() as undo:
         _require_empty(data_dir, "data-dir", wal_dir)
         for directory in (data_dir, wal_dir):
@@ -65,6 +69,8 @@ def staged_restore(data_dir: Path, wal: str) -> Iterator[StagedRestore]:
                 undo.callback(_remove_if_empty, directory)
         locked.callback(os.close, lock_directory(data_dir))
         _require_empty(data_dir, "data-dir", wal_dir)  # another process may have been faster
+        if owner and new_data_dir:  # now, so that a repeated restore finds the same owner
+            transfer_tree(new_data_dir, owner)
         if exists(staging) and _is_new_wal(wal_dir):
             _remove_wal(wal_dir)
         _require_empty(wal_dir, "wal-dir", wal_dir)
@@ -75,6 +81,9 @@ def staged_restore(data_dir: Path, wal: str) -> Iterator[StagedRestore]:
         undo.callback(shutil.rmtree, staging, ignore_errors=True)
         undo.callback(_remove_wal, wal_dir)
         yield StagedRestore(staging, wal_dir)
+        if owner:
+            transfer_tree(staging, owner)
+            transfer_tree(new_wal_dir or wal_dir, owner)
         undo.pop_all()
         (staging / "member").rename(member)
         sync_directory(data_dir)
@@ -104,6 +113,10 @@ def discard_interrupted_restore(data_dir: Path) -> None:
 def is_unused_volume(data_dir: Path) -> bool:
     """Returns whether a directory is missing, or has at most an interrupted restore."""
     return not _entries_except(data_dir, _NO_DATA)
+
+
+def _topmost_missing(path: Path) -> Path | None:
+    return next((each for each in (*reversed(path.parents), path) if not exists(each)), None)
 
 
 def _entries_except(directory: Path, patterns: tuple[str, ...]) -> list[Path]:

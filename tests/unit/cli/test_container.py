@@ -1,14 +1,20 @@
 """The image's commands choose the data directory, the listen address and the user."""
 
+import errno
 import os
+import subprocess
+import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from rusd.cli import container
 from rusd.cli.container import Volumes, check_volumes, default_variables, expand_aliases
 from rusd.config import ConfigError, load
+from rusd.runtime.ownership import transfer_tree
 from rusd.storage.format_version import EtcdDataError
+from tests.support.backup.files import put_record, restore_snapshot, write_snapshot
 
 
 def _volumes(root: Path, *mounted: str) -> Volumes:
@@ -118,3 +124,56 @@ def test_root_becomes_the_owner_of_the_data_directory(
         monkeypatch.setattr(os, name, calls.append)
     container.become_owner(tmp_path / "new" / "data")
     assert calls == ([[2000], 901, 900] if owner else [])
+
+
+@pytest.mark.parametrize(
+    ("command", "switches"),
+    [
+        ("conflict resolve --data-dir d", True),
+        ("ctl defrag --data-dir=d", True),
+        ("ctl --data-dir restore def", True),
+        ("ctl --data-dir defrag snapshot restore f", False),
+        ("snapshot salvage f --data-dir d", False),
+        ("archive restore url --data-dir d", False),
+        ("statefulset init --data-dir d -- snapshot restore f", False),
+    ],
+)
+def test_only_commands_that_change_existing_data_switch_users(command: str, switches: bool) -> None:
+    assert (container._data_dir_option(command.split()) is not None) == switches
+
+
+@pytest.mark.skipif(os.getuid() != 0, reason="only root can change a file's owner")
+@pytest.mark.parametrize("flags", ["", "--data-dir .", "--data-dir a/data --wal-dir b/wal"])
+def test_root_restores_a_private_snapshot_for_the_owner_of_the_volume(
+    tmp_path: Path, flags: str
+) -> None:
+    backup = write_snapshot(tmp_path / "backup", dict([put_record(2)]))
+    backup.chmod(0o600)
+    (volume := tmp_path / "volume").mkdir()
+    os.chown(volume, 900, 901)
+    etcdutl = [sys.executable, "-c", "from rusd.cli.container import main; main()", "etcdutl"]
+    restore = ["snapshot", "restore", str(backup), "--skip-hash-check"]
+    subprocess.check_call([*etcdutl, *restore, *flags.split()], cwd=volume)
+    assert {(each.stat().st_uid, each.stat().st_gid) for each in volume.rglob("*")} == {(900, 901)}
+
+
+@pytest.mark.skipif(os.getuid() != 0, reason="only root can change a file's owner")
+def test_restore_outside_the_image_and_link_targets_keep_their_owner(tmp_path: Path) -> None:
+    backup = write_snapshot(tmp_path / "backup", dict([put_record(2)]))
+    os.chown(tmp_path, 900, 900)
+    restore_snapshot(backup, tmp_path / "data")
+    (links := tmp_path / "links").mkdir()
+    (links / "file").symlink_to(backup)
+    (links / "directory").symlink_to(tmp_path / "data")
+    transfer_tree(links, (900, 900))
+    assert backup.stat().st_uid == (tmp_path / "data/member").stat().st_uid == 0
+
+
+def test_transfer_ignores_only_a_missing_capability(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    errors = [OSError(errno.EPERM, "no capability"), OSError(errno.EACCES, "denied")]
+    monkeypatch.setattr(os, "chown", Mock(side_effect=errors))
+    transfer_tree(tmp_path, (900, 900))
+    with pytest.raises(OSError, match="denied"):
+        transfer_tree(tmp_path, (900, 900))
