@@ -5,7 +5,7 @@
 # The members advertise their container host names, so a command that uses the advertised URLs
 # (endpoint status --cluster) works only inside the Compose network.
 #
-# `docker compose down` keeps the data, and `docker compose down --volumes` deletes it.
+# docs/getting-started/compose.md adds and replaces members, restores a backup, and cleans up.
 name: rusd
 
 x-member: &member
@@ -63,11 +63,11 @@ services:
     ports: ["127.0.0.1:32379:2379"]
     volumes: ["rusd3:/var/lib/rusd"]
 
-  # After `etcdctl member add rusd4 --peer-urls=http://rusd4:2380`, start it with `docker compose scale rusd4=1`.
-  # It is not in a profile, because `docker compose down` would then leave it running.
+  # After `etcdctl member add rusd4 --peer-urls=http://rusd4:2380`, start it with `docker compose up -d rusd4`.
+  # Its ETCD_INITIAL_CLUSTER only has to name one running member. ETCD_JOIN would add it again after a removal.
   rusd4:
     <<: *member
-    scale: 0  # `docker compose up` returns to this, so repeat the `scale` command while rusd4 is a member
+    profiles: [spare]
     hostname: rusd4
     environment:
       <<: *environment

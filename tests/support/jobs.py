@@ -264,7 +264,7 @@ SOAK: Final = {
         "python -m tests.e2e.containers.image",
         ("debootstrap", "dockerd"),
         needs_root=True,
-        checks="the image, the Compose cluster, and member add and remove with etcdctl",
+        checks="the image, and the Compose guide: membership changes, upgrade and restore",
     ),
     "kubeadm": Job(
         "python -m tests.e2e.containers.image --no-checks $VENV/kubeadm.tar"

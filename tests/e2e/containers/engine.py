@@ -4,6 +4,7 @@ import json
 import os
 import shlex
 import subprocess
+import threading
 import time
 from pathlib import Path
 from typing import Self
@@ -39,10 +40,20 @@ class DockerEngine:
         if networks:
             isolated = ["unshare", "--net", _READ_ONLY_KERNEL, "--writable-net"]
         lines = ["ip link set lo up" if networks else ":", f"exec {command}"]
-        with (directory / "log").open("ab") as log:
-            self._process = subprocess.Popen(
-                [*isolated, "sh", "-ec", "\n".join(lines)], stdout=log, stderr=log
-            )
+        self._command = [*isolated, "sh", "-ec", "\n".join(lines)]
+        self._restart_lock = threading.RLock()
+        self._process = self._launch()
+
+    def _launch(self) -> subprocess.Popen[bytes]:
+        with (self.directory / "log").open("ab") as log:
+            return subprocess.Popen(self._command, stdout=log, stderr=log)
+
+    def restart(self) -> None:
+        """Stops the containers and the engine as a reboot does, and starts the engine again."""
+        self.__exit__()
+        with self._restart_lock:  # a new process is in the host's network namespace at first
+            self._process = self._launch()
+            self.__enter__()
 
     def __enter__(self) -> Self:
         """Waits until the engine responds."""
@@ -73,7 +84,8 @@ class DockerEngine:
         fails.
         """
         environment = {**os.environ, "DOCKER_HOST": f"unix://{self.directory}/socket"}
-        inside = ["nsenter", f"--net=/proc/{self._process.pid}/ns/net", *map(str, command)]
+        with self._restart_lock:
+            inside = ["nsenter", f"--net=/proc/{self._process.pid}/ns/net", *map(str, command)]
         output = None if echo else subprocess.PIPE
         result = subprocess.run(
             inside, env=environment, stdout=output, stderr=output, text=True, cwd=ROOT

@@ -13,9 +13,13 @@ import os
 import re
 import subprocess
 import tempfile
+import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from functools import partial
+from itertools import count
 from pathlib import Path
 from typing import Final
 
@@ -92,6 +96,100 @@ def check_readme_commands(engine: DockerEngine) -> None:
     assert members().count(", started, ") == 3
     clean_up()
     print("the README's commands", flush=True)
+
+
+def check_compose_guide(engine: DockerEngine, directory: Path) -> None:
+    """Runs the commands of the Compose guide as written, with writes and failures in between."""
+    directory.mkdir(0o700)  # for the backup
+    shell = ("env", f"--chdir={directory}", f"COMPOSE_FILE={ROOT}/docker-compose.yml", "sh", "-ec")
+    blocks = re.findall("```sh([^`]+)", (ROOT / "docs/getting-started/compose.md").read_text())
+    (
+        up, add, down_and_up, remove, upgrade, remove_third, add_learner, promote, back_up,
+        *restore, clean_up,
+    ) = (partial(engine.run, *shell, each) for each in blocks)  # fmt: skip
+    compose = partial(engine.docker, "compose")
+    written: list[str] = []
+
+    def expect_voters(step: str, *numbers: int) -> None:
+        """Checks that just these members vote, and that each has all acknowledged writes."""
+        expected = set(written)
+        for number in numbers:
+            read = ("exec", "-T", f"rusd{number}", "etcdctl", "get", "--prefix", "written/")
+            assert expected <= set(_retry_until("written/", partial(compose, *read)).split())
+        listed = re.findall(r"(\d):2380, .*, (\w+)", engine.run("etcdctl", "member", "list"))
+        assert sorted(listed) == [(str(number), "false") for number in numbers]
+        print(f"the Compose guide: {step}, with {len(expected)} writes", flush=True)
+
+    up()
+    assert _service_states(engine) == "rusd1 running\nrusd2 running\nrusd3 running\n"
+    with _writing(engine, written):
+        _retry_until("added to cluster", add)
+        compose("up", "--wait", "--remove-orphans")
+        compose("stop", "rusd2")
+        _write(engine, "with rusd4, without rusd2")
+        compose("down")
+        compose("up", "--wait")
+        expect_voters("down and up", 1, 2, 3, 4)
+        down_and_up()
+        expect_voters("down and up with the profile", 1, 2, 3, 4)
+        engine.restart()
+        expect_voters("engine restart", 1, 2, 3, 4)
+        _retry_until("removed from cluster", remove)
+
+        # Another image stands in for the previous release.
+        engine.run("sh", "-ec", "echo FROM rusd | docker build --label=old --tag=rusd -")
+        compose("up", "--wait")
+        old_containers = set(compose("ps", "--quiet").split())
+        upgrade()
+        assert old_containers.isdisjoint(compose("ps", "--quiet").split())
+        expect_voters("upgrade", 1, 2, 3)
+
+        _retry_until("removed from cluster", remove_third)
+        _retry_until("added to cluster", add_learner)
+        _retry_until("promoted", promote)
+        expect_voters("replacement by a learner", 1, 2, 4)
+        _retry_until("removed from cluster", remove)
+        _retry_until("added to cluster", add)
+        compose("up", "--detach")
+        _retry_until("leave it stopped", partial(compose, "logs", "rusd3"))
+    expect_voters("replacement by a voter", 1, 2, 4)
+
+    back_up()
+    compose("down", "--volumes")  # leaves rusd4 behind
+    compose("up", "--detach")
+    _retry_until("disaster-recovery.md", partial(compose, "--profile=spare", "logs"))
+    clean_up()
+    for step in restore:
+        step()
+    _write(engine, "restored")
+    expect_voters("restore", 1, 2, 3)
+    assert re.search(" 900 +rusd", engine.docker("top", "rusd-rusd1-1", "-o", "pid,uid,comm"))
+    assert not compose("exec", "-T", "rusd1", "find", "/var/lib/rusd", "!", "-user", "rusd")
+    clean_up()
+    assert not engine.docker("ps", "--all", "--quiet")
+    assert not engine.docker("volume", "ls", "--quiet")
+
+
+@contextmanager
+def _writing(engine: DockerEngine, acknowledged: list[str]) -> Iterator[None]:
+    """Puts new keys during the block, and appends those that were acknowledged."""
+    is_done = threading.Event()
+
+    def write() -> None:
+        for key in (f"written/{number}" for number in count()):
+            if _output(partial(engine.run, *_ETCDCTL, "put", key, "1")).startswith("OK"):
+                acknowledged.append(key)
+            if is_done.wait(0.1):
+                return
+
+    with ThreadPoolExecutor(1) as thread:
+        writer = thread.submit(write)
+        try:
+            yield
+        finally:
+            is_done.set()
+    writer.result()
+    assert acknowledged
 
 
 def check_single_member(engine: DockerEngine) -> None:
@@ -218,7 +316,7 @@ def check_compose_cluster(engine: DockerEngine) -> None:
     add = (*_ETCDCTL, "member", "add", "rusd4", "--learner", "--peer-urls=http://rusd4:2380")
     # As in etcd, a member counts as healthy when it has been connected for five seconds.
     added = _retry_until("added", lambda: engine.run(*add))
-    engine.docker("compose", "scale", "rusd4=1")
+    engine.docker("compose", "up", "--detach", "rusd4")
     (new,) = re.findall(r"Member +(\w+) added", added)
     _retry_until("promoted", lambda: engine.run(*_ETCDCTL, "member", "promote", new))
     listed = engine.run(*_ETCDCTL, "member", "list")
@@ -234,7 +332,7 @@ def check_compose_cluster_after_reboot(engine: DockerEngine) -> None:
     _write(engine, "rebooted")
     expected = "rusd1 exited\nrusd2 running\nrusd3 running\nrusd4 running"
     _retry_until(expected, partial(_service_states, engine))
-    engine.docker("compose", "down", "--volumes")
+    engine.docker("compose", "--profile=spare", "down", "--volumes")
 
 
 def _service_states(engine: DockerEngine) -> str:
@@ -321,6 +419,7 @@ def main() -> None:
             engine.docker("load", "--input", base)
             engine.docker("tag", "offline-base", _BASE_IMAGE)
             check_readme_commands(engine)
+            check_compose_guide(engine, Path(name, "guide"))
             engine.docker("load", "--input", file)
             check_single_member(engine)
             check_without_capabilities(engine)

@@ -68,7 +68,10 @@ def test_compose_has_three_members_that_agree_on_their_cluster(compose: dict[str
 
 def test_compose_fourth_member_joins_only_on_demand(compose: dict[str, Any]) -> None:
     members = configs(compose)
-    assert compose["services"]["rusd4"]["scale"] == 0
+    services = compose["services"].values()
+    assert [each.get("profiles") for each in services] == [None, None, None, ["spare"]]
+    assert not any("scale" in each for each in services)  # `up` would stop a voter
+    assert not any(each.join for each in members.values())  # a removed member would add itself
     assert members["rusd4"].initial_cluster_state == "existing"
     assert dict(members["rusd4"].initial_cluster) == {
         each.name: each.initial_advertise_peer_urls for each in members.values()
