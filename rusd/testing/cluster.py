@@ -26,7 +26,13 @@ class Cluster(ProcessCluster[Member]):
     ) -> None:
         """Prepares the members, but does not start them."""
         super().__init__(
-            Member(directory / name, [*_TIMING_FLAGS, *flags], name=name, fsync=fsync)
+            Member(
+                directory / name,
+                [*_TIMING_FLAGS, *flags],
+                name=name,
+                fsync=fsync,
+                cluster_members=lambda: self.members,
+            )
             for name in (f"m{number}" for number in range(1, size + 1))
         )
 

@@ -2,14 +2,14 @@
 
 import shutil
 import socket
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Self, Unpack
 
 from rusd.testing.forkserver import LOG_FILE_NAME
 from rusd.testing.gateway import CallFailedError, Gateway
-from rusd.testing.member_process import HOST, STOP_TIMEOUT_S, MemberProcess
+from rusd.testing.member_process import HOST, START_TIMEOUT_S, STOP_TIMEOUT_S, MemberProcess
 from rusd.testing.processes import ForkedProcess
 
 if TYPE_CHECKING:
@@ -29,8 +29,11 @@ class Member(MemberProcess):
         *,
         name: str = "default",
         fsync: bool = False,
+        cluster_members: "Callable[[], Sequence[Member]]" = tuple,
     ) -> None:
-        """Reserves the ports, but does not start the member."""
+        """Reserves the ports, but does not start the member. `cluster_members` returns the current
+        members of its cluster.
+        """
         self.name = name
         self.flags = list(flags)
         """Extra command-line flags. Changes take effect at the next start."""
@@ -43,6 +46,7 @@ class Member(MemberProcess):
         self.port, self.peer_port = (each.number for each in self._reserved_ports)
         self.initial_cluster = f"{name}={self.peer_url}"
         self.initial_cluster_state = "new"
+        self._cluster_members = cluster_members
 
     @property
     def endpoints(self) -> list[str]:
@@ -63,6 +67,23 @@ class Member(MemberProcess):
         if not self.is_running:
             super().close()
         super().launch()
+
+    def start(self, seconds: float = START_TIMEOUT_S) -> Self:
+        """Starts the member, and waits until it serves clients. Raises NotReadyError.
+
+        No member can serve without a quorum, so it does not wait while too few are running. The
+        call that completes the quorum waits for all of them.
+        """
+        self.launch()
+        members: set[Member] = {self, *self._cluster_members()}
+        running = [each for each in members if each is self or each.is_running]
+        quorum = len(members) // 2 + 1
+        if len(running) == quorum:
+            for member in running:
+                member.wait_ready(seconds)
+        elif len(running) > quorum:
+            self.wait_ready(seconds)
+        return self
 
     def restart(self) -> Self:
         """Stops the member, and starts it again with the same data."""

@@ -104,6 +104,17 @@ def test_member_is_killed_when_its_start_times_out(tmp_path: Path) -> None:
         member.close()
 
 
+def test_killed_cluster_can_be_started_one_member_at_a_time() -> None:
+    with testing.cluster() as cluster:
+        first, second, third = cluster.members
+        for member in cluster.members:
+            member.kill()
+        first.start()
+        second.start()
+        put(first, "a")
+        assert keys(third.start()) == ["a"]
+
+
 def test_stop_raises_if_the_member_has_crashed() -> None:
     with testing.server() as member:
         os.kill(member.pid, signal.SIGKILL)
