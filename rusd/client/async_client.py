@@ -29,7 +29,7 @@ def _session_core(session: BlockingSession | AsyncSession | None) -> AsyncSessio
 
 
 class AsyncClient(Store):
-    """An asyncio client for an etcd or rusd cluster. Use it from one event loop only.
+    """An asyncio client for an etcd or rusd cluster. Use it from one event loop at a time.
 
     It has the same API as `Client`, with `await`. Watches, sessions, caches and service
     registrations start with `async with` or `await`. Background tasks renew session leases, so

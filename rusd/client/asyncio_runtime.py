@@ -204,6 +204,15 @@ class AsyncioRuntime:
                 " connected: connect only after the fork, or use the blocking Client before it"
             )
 
+    def is_superseded(self) -> bool:
+        if self.loop is None or not self.loop.is_closed():
+            return False
+        try:
+            asyncio.get_running_loop()
+        except RuntimeError:
+            return False
+        return True
+
     def caller(self) -> object:
         return asyncio.current_task()
 

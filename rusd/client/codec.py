@@ -10,6 +10,7 @@ from rusd.client.results import (
     Event,
     EventType,
     KeyValue,
+    Lease,
     PutResult,
     RangeResult,
     TxnResult,
@@ -38,6 +39,15 @@ def to_bytes(data: Data) -> bytes:
     if isinstance(data, (bytes, bytearray, memoryview)):
         return bytes(data)
     raise TypeError(f"keys and values must be str or bytes, not {type(data).__name__}")
+
+
+def lease_id(lease: int | Lease) -> int:
+    """Returns the ID of a lease. Raises TypeError for anything but a `Lease` or an integer."""
+    if isinstance(lease, Lease):
+        return lease.id
+    if not isinstance(lease, int):  # protobuf would turn None into a key that never expires
+        raise TypeError(f"lease must be a Lease or its integer ID, not {type(lease).__name__}")
+    return lease
 
 
 class Codec:
@@ -92,15 +102,19 @@ class Codec:
         return request
 
     def put_request(
-        self, key: Data, value: Data, lease: int, previous: bool, keep_lease: bool, keep_value: bool
+        self,
+        key: Data,
+        value: Data,
+        lease: int | Lease,
+        previous: bool,
+        keep_lease: bool,
+        keep_value: bool,
     ) -> rpc.PutRequest:
         """Returns a `PutRequest` with the arguments of `Client.put`."""
-        if not isinstance(lease, int):  # protobuf would turn None into a key that never expires
-            raise TypeError(f"lease must be the ID of a lease, not {type(lease).__name__}")
         return rpc.PutRequest(
             key=self.key(key),
             value=to_bytes(value),
-            lease=lease,
+            lease=lease_id(lease),
             prev_kv=previous,
             ignore_lease=keep_lease,
             ignore_value=keep_value,
@@ -129,6 +143,8 @@ class Codec:
         operand: Any = compare.operand
         if compare.target == "value":
             operand = to_bytes(operand)
+        elif compare.target == "lease":
+            operand = lease_id(operand)
         elif not isinstance(operand, int):  # protobuf would turn None into a comparison with 0
             raise TypeError(f"{compare.target} must be compared with an integer")
         return rpc.Compare(

@@ -4,6 +4,8 @@ from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass
 from typing import Literal, NoReturn, TypedDict
 
+from rusd.client.results import Lease
+
 Data = str | bytes
 """A key or a value. A string is encoded as UTF-8."""
 Operator = Literal["==", "!=", "<", ">"]
@@ -75,7 +77,7 @@ class Put:
     key: Data
     value: Data
     _: KW_ONLY
-    lease: int = 0
+    lease: int | Lease = 0
     previous: bool = False
     keep_lease: bool = False
     keep_value: bool = False
@@ -111,7 +113,7 @@ class Compare:
     key: Data
     target: CompareTarget
     operator: Operator
-    operand: Data | int
+    operand: Data | int | Lease
     _: KW_ONLY
     prefix: bool = False
     end: Data | None = None

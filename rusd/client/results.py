@@ -58,12 +58,15 @@ class PutResult:
 @dataclass(frozen=True, slots=True)
 class DeleteResult:
     """The result of a delete: the `revision` after it, the number of `deleted` keys, and their
-    `previous` key-values if requested.
+    `previous` key-values if requested. It is true if a key was deleted.
     """
 
     revision: int
     deleted: int
     previous: tuple[KeyValue, ...]
+
+    def __bool__(self) -> bool:
+        return self.deleted > 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,7 +147,7 @@ class Event(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Lease:
-    """A lease's `id`, and the `ttl` in seconds that the server granted."""
+    """A lease's `id`, and the `ttl` in seconds that the server granted. Calls take it or its ID."""
 
     id: int
     ttl: int

@@ -128,6 +128,9 @@ class Runtime(Protocol):
     def check_usable(self) -> None:
         """Raises ClientError if grpcio cannot work in this process."""
 
+    def is_superseded(self) -> bool:
+        """Returns whether this runtime's event loop has closed, and the caller runs on another."""
+
     def caller(self) -> object:
         """Returns the application's current thread, greenlet or task."""
 
@@ -418,6 +421,9 @@ class ThreadRuntime:
         patcher = sys.modules.get("eventlet.patcher")
         if patcher is not None and patcher.is_monkey_patched("thread"):
             raise ClientError("grpcio would block all green threads of eventlet: use gevent")
+
+    def is_superseded(self) -> bool:
+        return False
 
     def caller(self) -> object:
         return threads.calling_thread()

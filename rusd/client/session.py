@@ -21,6 +21,7 @@ from rusd.client.errors import (
 from rusd.client.pool import MemberConnection, log
 from rusd.client.resource import AsyncResource
 from rusd.client.store import RETRYABLE_LEASE_GRANT, Store, checked_ttl
+from rusd.client.threads import CLEANUP_TIMEOUT_S, is_caller_interrupted
 from rusd.pb import rpc_pb2 as rpc
 
 SAFETY_MARGIN_TTL_FRACTION: Final = 0.1
@@ -148,11 +149,27 @@ class AsyncSession(AsyncResource):
         self._mark_lost("it was closed")  # before the revocation lets another client in
         if self._lease and not self._is_revoked:
             self._is_revoked = True
+            if is_caller_interrupted():
+                await self._revoke_in_background()
+                return
             try:
                 await self._revoke()
             except BaseException:  # after a cancellation, others must not wait for the whole TTL
                 self._transport.runtime.spawn(self._revoke(), "revocation")
                 raise
+
+    async def _revoke_in_background(self) -> None:
+        """Waits only briefly for the revocation, so that an outage does not delay Ctrl-C."""
+        is_done = False
+
+        async def revoke() -> None:
+            nonlocal is_done
+            await self._revoke()
+            is_done = True
+            self._changed.notify()
+
+        self._transport.runtime.spawn(revoke(), "revocation")
+        await self._changed.wait_for(lambda: is_done, CLEANUP_TIMEOUT_S)
 
     async def _revoke(self) -> None:
         timeout = min(self._ttl, self._transport.options.timeout)

@@ -9,7 +9,7 @@ from typing import Final, TypeVar, Unpack
 
 from rusd.client import errors, methods
 from rusd.client.clock import monotonic, wall_time
-from rusd.client.codec import OPEN_RANGE_END, Codec, to_bytes
+from rusd.client.codec import OPEN_RANGE_END, Codec, lease_id, to_bytes
 from rusd.client.errors import LeaseNotFoundError, RejectedError, UnavailableError
 from rusd.client.methods import Method, Request, Response
 from rusd.client.operations import Compare, Data, Delete, Get, Operation, Put, RangeOptions, Txn
@@ -48,7 +48,9 @@ def checked_ttl(ttl: int) -> int:
 
 
 class ProcessConnections:
-    """Gives each process its own transport and watch stream, so that a client survives a fork."""
+    """Gives each process its own transport and watch stream, so that a client survives a fork. They
+    are replaced when their event loop has closed, as between two calls of `asyncio.run`.
+    """
 
     def __init__(self, transport: Transport) -> None:
         self._options = transport.options
@@ -59,7 +61,11 @@ class ProcessConnections:
 
     def watches(self) -> WatchMultiplexer:
         """Returns this process's watch stream."""
-        if (watches := self._by_pid.get(os.getpid())) is None:
+        watches = self._by_pid.get(os.getpid())
+        if watches is not None and watches.transport.runtime.is_superseded():
+            self._by_pid.pop(os.getpid()).transport.pool.close()
+            watches = None
+        if watches is None:
             transport = Transport(self._options, self._runtime_type())
             if self._is_closed:
                 transport.pool.close()
@@ -201,7 +207,7 @@ class Store:
         value: Data,
         *,
         ttl: int | None = None,
-        lease: int = 0,
+        lease: int | Lease = 0,
         previous: bool = False,
         keep_lease: bool = False,
         keep_value: bool = False,
@@ -212,7 +218,7 @@ class Store:
         Args:
             ttl: Delete the key after this many seconds. Puts of one key renew one lease, also from
                 other clients. If their TTLs vary, the key can live up to 10% longer.
-            lease: The ID of the lease to attach. Raises LeaseNotFoundError if it does not exist.
+            lease: The lease to attach, or its ID. Raises LeaseNotFoundError if it does not exist.
             previous: Return the key as it was before.
             keep_lease: Keep the lease of the existing key. Otherwise a put replaces it.
             keep_value: Keep the value of the existing key; `value` must be empty.
@@ -302,22 +308,30 @@ class Store:
     async def update(
         self,
         key: Data,
-        function: Callable[[bytes | None], Data | None],
+        function: Callable[[bytes | None], Data],
         *,
         timeout: float | None = None,
-    ) -> bytes | None:
+    ) -> bytes:
         """Replaces a key's value by `function(value)` atomically, and returns the new value.
 
-        None stands for a missing key, as the argument and as the result. If another client changes
-        the key first, `function` is called again, so it must have no side effects. The key keeps
-        its lease. Raises UnavailableError if conflicts last for `timeout`. After
+        `function` gets None for a missing key. If another client changes the key first, it is
+        called again, so it must have no side effects. The key keeps its lease. Raises TypeError if
+        `function` returns None, and UnavailableError if conflicts last for `timeout`. After
         OutcomeUnknownError the update was applied once or not at all.
         """
         name = to_bytes(key)
-        values = await self.update_many(
-            [name], lambda values: {name: function(values[name])}, timeout=timeout
-        )
-        return values[name]
+
+        def change(values: dict[bytes, bytes | None]) -> dict[bytes, Data]:
+            value: Data | None = function(values[name])
+            if value is None:
+                raise TypeError(
+                    "the function returned None: return the new value, or use update_many to delete"
+                )
+            return {name: value}
+
+        written = (await self.update_many([name], change, timeout=timeout))[name]
+        assert written is not None
+        return written
 
     async def update_many(
         self,
@@ -328,8 +342,9 @@ class Store:
     ) -> dict[Key, bytes | None]:
         """Like `update`, for several keys in one transaction. Returns the new values of all `keys`.
 
-        `function` gets their values at one revision, and returns those to change. They are written
-        only if none of `keys` has changed since. Raises ValueError if it returns another key.
+        `function` gets their values at one revision, and returns those to change, with None for a
+        key to delete. They are written only if none of `keys` has changed since. Raises ValueError
+        if it returns another key.
         """
         if isinstance(keys, str | bytes):
             raise TypeError("keys must be a collection of keys; for one key, use update")
@@ -429,15 +444,15 @@ class Store:
         )
         return Lease(response.ID, response.TTL)
 
-    async def renew_lease(self, lease: int, *, timeout: float | None = None) -> int:
+    async def renew_lease(self, lease: int | Lease, *, timeout: float | None = None) -> int:
         """Renews a lease once, and returns its TTL in seconds. Raises LeaseNotFoundError."""
-        request = rpc.LeaseKeepAliveRequest(ID=lease)
+        request = rpc.LeaseKeepAliveRequest(ID=lease_id(lease))
         ttl = (await self._transport.call(methods.KEEP_ALIVE, request, timeout)).TTL
         if ttl <= 0:
             raise LeaseNotFoundError(errors.LEASE_NOT_FOUND, "NOT_FOUND")
         return ttl
 
-    async def revoke_lease(self, lease: int, *, timeout: float | None = None) -> None:
+    async def revoke_lease(self, lease: int | Lease, *, timeout: float | None = None) -> None:
         """Revokes a lease, which deletes its keys. Does nothing if the lease does not exist.
 
         This call is always retried, so unlike other writes it may have taken effect even if it
@@ -445,24 +460,24 @@ class Store:
         """
         try:
             await self._transport.call(
-                _RETRYABLE_LEASE_REVOKE, rpc.LeaseRevokeRequest(ID=lease), timeout
+                _RETRYABLE_LEASE_REVOKE, rpc.LeaseRevokeRequest(ID=lease_id(lease)), timeout
             )
         except LeaseNotFoundError:
             return
 
     async def lease_info(
-        self, lease: int, *, keys: bool = False, timeout: float | None = None
+        self, lease: int | Lease, *, keys: bool = False, timeout: float | None = None
     ) -> LeaseInfo | None:
         """Returns a lease's remaining and granted TTL, or None if the lease does not exist. With
         `keys`, the result also lists the attached keys in the client's namespace.
         """
-        request = rpc.LeaseTimeToLiveRequest(ID=lease, keys=keys)
+        request = rpc.LeaseTimeToLiveRequest(ID=lease_id(lease), keys=keys)
         response = await self._transport.call(methods.TIME_TO_LIVE, request, timeout)
         if not response.grantedTTL:
             return None
         namespace = self._codec.namespace
         own = sorted(key[len(namespace) :] for key in response.keys if key.startswith(namespace))
-        return LeaseInfo(lease, max(response.TTL, 0), response.grantedTTL, tuple(own))
+        return LeaseInfo(request.ID, max(response.TTL, 0), response.grantedTTL, tuple(own))
 
     async def leases(self, *, timeout: float | None = None) -> list[int]:
         """Returns the IDs of all leases of the cluster."""

@@ -145,6 +145,7 @@ class _Operation(Generic[T]):
 
     def __init__(self, work: Callable[[], T]) -> None:
         self._work = work
+        self.caller_exception = sys.exception()
         self.results: list[T] = []
         self.errors: list[BaseException] = []
         self.is_cancelled = self.is_done = False
@@ -194,6 +195,13 @@ def cancellable(wake: Callable[[], None]) -> Iterator[None]:
 def calling_thread() -> threading.Thread:
     """Returns the application's thread or greenlet on whose behalf this code runs."""
     return threading.current_thread() if _operation.get() is None else threading.main_thread()
+
+
+def is_caller_interrupted() -> bool:
+    """Returns whether the application is unwinding after Ctrl-C, `sys.exit` or a cancellation."""
+    operation = _operation.get()
+    error = sys.exception() or (operation and operation.caller_exception)
+    return error is not None and not isinstance(error, Exception)
 
 
 def call_isolated(work: Callable[[], T], undo: Callable[[T], object] | None = None) -> T:

@@ -2096,6 +2096,14 @@ MUTATIONS: Final = {
             "tests/integration/client/test_locks.py::test_shared_session_deletes_a_key_that_a_delayed_request_recreates",
         ),
     ),
+    "client-update-deletes": SourceMutation(
+        "client/store.py",
+        "if value is None:",
+        "if False:",
+        (
+            "tests/integration/client/test_store.py::test_update_keeps_the_key_if_its_function_returns_nothing",
+        ),
+    ),
     "client-child-revokes-session": SourceMutation(
         "client/session.py",
         "if self._transport.pool.is_detached:",

@@ -261,3 +261,54 @@ def test_interrupted_waits_can_be_repeated(run: RunProgram) -> None:
             pass
         assert lock.acquire()
     """)
+
+
+def test_async_client_reconnects_on_the_next_event_loop(run: RunProgram) -> None:
+    program = """
+        client = AsyncClient(**options)
+
+        async def use():
+            watch = await client.watch("k")  # left open
+            async with client.lock("q", TTL):
+                await client.put("k", "v")
+            assert (await anext(watch)).value == b"v"
+            return await client.session(TTL)
+
+        assert not any(asyncio.run(use()).is_valid for _ in range(3))
+        asyncio.run(client.close())
+        with raises(ClientClosedError):
+            asyncio.run(client.get("k"))
+    """
+    run(program)
+
+
+def test_only_an_interrupted_release_does_not_wait_for_the_cluster(run: RunProgram) -> None:
+    program = """
+        from rusd.client import session
+        session.CLEANUP_TIMEOUT_S = 0
+        is_available = threading.Event()
+        revoke = session.AsyncSession._revoke
+
+        async def revoke_after_outage(self):
+            await self._transport.runtime.run_blocking(is_available.wait)
+            await revoke(self)
+
+        async def cancel():
+            async with AsyncClient(**options) as client:
+                with raises(asyncio.CancelledError):
+                    async with client.lock("a", TTL):
+                        raise asyncio.CancelledError
+                is_available.set()
+                await client.lock("a", TTL).acquire()
+
+        session.AsyncSession._revoke = revoke_after_outage
+        with raises(KeyboardInterrupt), db.session(TTL), db.lock("q", TTL):
+            signal.raise_signal(signal.SIGINT)
+        asyncio.run(cancel())
+
+        del session.AsyncSession._revoke_in_background
+        with raises(ValueError), db.lock("q", TTL):  # the interrupted release has continued
+            raise ValueError
+        assert not db.lock("q").locked()
+    """
+    run(program)

@@ -131,8 +131,31 @@ def test_update_repeats_after_a_conflict_and_keeps_the_lease(db: Client, member:
         assert db.update("n", increment) == b"11"
     assert seen == [b"1", b"10"]
     assert [(each.value, each.lease) for each in db.get_prefix("n")] == [(b"11", lease)]
-    assert db.update("n", lambda _: None) is None
-    assert db.get("n") is None
+
+
+def test_update_keeps_the_key_if_its_function_returns_nothing(db: Client) -> None:
+    db.put("n", "1")
+    with pytest.raises(TypeError, match="returned None"):
+        db.update("n", lambda _: None)  # type: ignore[arg-type, return-value]
+    assert value_of(db, "n") == b"1"
+
+
+def test_delete_result_is_true_only_if_a_key_was_deleted(db: Client) -> None:
+    db.put("k", "")
+    assert db.delete("k")
+    assert not db.delete("k")
+
+
+def test_granted_lease_is_accepted_in_place_of_its_id(db: Client) -> None:
+    lease = db.grant_lease(LONG_TTL)
+    db.put("a", "", lease=lease)
+    assert db.txn([Compare("a", "lease", "==", lease)], [Put("b", "", lease=lease)])
+    assert db.renew_lease(lease) == LONG_TTL
+    info = db.lease_info(lease, keys=True)
+    assert info is not None
+    assert (info.id, info.keys) == (lease.id, (b"a", b"b"))
+    db.revoke_lease(lease)
+    assert not db.get_prefix("")
 
 
 def test_concurrent_updates_lose_nothing(db: Client, background: ThreadPoolExecutor) -> None:
