@@ -5,7 +5,7 @@ import resource
 from pathlib import Path
 from typing import Final
 
-from rusd.server.metrics.family import MetricFamily, counter, gauge
+from rusd.server.metrics.family import MetricFamily, MetricReading, counter, gauge
 
 _PROC_SELF: Final = Path("/proc/self")
 _UNLIMITED_BYTES: Final = 2.0**64 - 1
@@ -13,7 +13,7 @@ _UNLIMITED_BYTES: Final = 2.0**64 - 1
 
 def process_families() -> list[MetricFamily]:
     """Returns the metrics of file descriptors, memory limit and network traffic. They may be read
-    on a thread.
+    on a thread. Those from /proc have no sample if their file does not exist.
     """
     return [
         gauge("os_fd_limit", "The file descriptor limit.", _fd_limit),
@@ -40,9 +40,11 @@ def _fd_limit() -> float:
     return float(resource.getrlimit(resource.RLIMIT_NOFILE)[0])
 
 
-def _open_fd_count() -> float:
-    # Without the descriptor that listdir itself opens.
-    return len(os.listdir(_PROC_SELF / "fd")) - 1
+def _open_fd_count() -> MetricReading:
+    try:
+        return len(os.listdir(_PROC_SELF / "fd")) - 1  # without the one that listdir itself opens
+    except FileNotFoundError:
+        return {}
 
 
 def _max_virtual_memory_bytes() -> float:
@@ -50,11 +52,14 @@ def _max_virtual_memory_bytes() -> float:
     return _UNLIMITED_BYTES if limit == resource.RLIM_INFINITY else float(limit)
 
 
-def _read_netstat_counter(name: str) -> float:
+def _read_netstat_counter(name: str) -> MetricReading:
     """Returns an IpExt counter of /proc/self/net/netstat, in which lines of names and of values
     alternate.
     """
-    lines = (_PROC_SELF / "net/netstat").read_text().splitlines()
+    try:
+        lines = (_PROC_SELF / "net/netstat").read_text().splitlines()
+    except FileNotFoundError:
+        return {}
     for names, numbers in zip(lines[::2], lines[1::2], strict=True):
         if names.startswith("IpExt:"):
             return float(dict(zip(names.split(), numbers.split(), strict=True)).get(name, 0))

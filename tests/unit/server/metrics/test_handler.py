@@ -4,7 +4,9 @@ thread.
 
 import threading
 from collections.abc import Callable
+from pathlib import Path
 
+import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from rusd.runtime.histogram import Histogram
@@ -67,6 +69,13 @@ def test_process_metrics_are_exported() -> None:
     assert found("process_virtual_memory_max_bytes") > 1 << 20
     assert found("process_resident_memory_bytes") > 1 << 20
     assert found("python_info") == 1
+
+
+def test_only_the_samples_from_proc_are_missing_without_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rusd.server.metrics.process._PROC_SELF", Path("/proc/missing"))
+    text = rendered(*process_families())
+    assert "\nos_fd_limit " in text
+    assert "\nos_fd_used " not in text
 
 
 REQUEST = HttpRequest("GET", "/metrics")
