@@ -11,7 +11,9 @@ the CPU time.
 import os
 import sysconfig
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from itertools import chain
+from math import ceil
 from pathlib import Path
 from shlex import split
 from shutil import which
@@ -73,6 +75,18 @@ class Compiler(BuildHookInterface[Any]):
         return "" if headers.exists() else f"Python's headers are not installed ({headers})"
 
 
+def _usable_cpus(cgroup: Path = Path("/sys/fs/cgroup")) -> int:
+    """Returns how many compilers to run: one for each CPU within a container's limit."""
+    count = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
+    limits = [count or 1]
+    for files in (["cpu.max"], ["cpu/cpu.cfs_quota_us", "cpu/cpu.cfs_period_us"]):  # v2, v1
+        with suppress(FileNotFoundError, PermissionError):
+            quota, period = " ".join((cgroup / each).read_text() for each in files).split()
+            if quota.isdecimal():
+                limits.append(ceil(int(quota) / int(period)))
+    return min(limits)
+
+
 def _compile(modules: list[str], directory: Path) -> dict[str, str]:
     """Compiles modules into a directory. Returns each built file's path within the wheel."""
     from mypyc.build import mypycify
@@ -98,7 +112,7 @@ def _compile(modules: list[str], directory: Path) -> dict[str, str]:
             compile_one = self.compiler.compile
 
             def compile_all(sources: list[str], **options: Any) -> list[str]:
-                with ThreadPoolExecutor(os.cpu_count()) as cores:
+                with ThreadPoolExecutor(_usable_cpus()) as cores:
                     files = cores.map(lambda file: compile_one([file], **options), sources)
                     return [*chain(*files)]
 

@@ -142,3 +142,25 @@ def test_make_dist_uses_the_tested_build_command() -> None:
     )
     assert "python -m build --no-isolation" in recipe.stdout
     assert "-r requirements/dev.lock" not in recipe.stdout, "it needs no development packages"
+
+
+@pytest.mark.parametrize(
+    ("files", "expected"),
+    [
+        ({}, 8),
+        ({"cpu.max": "max 100000"}, 8),
+        ({"cpu.max": "150000 100000"}, 2),
+        ({"cpu/cpu.cfs_quota_us": "-1", "cpu/cpu.cfs_period_us": "100000"}, 8),
+        ({"cpu/cpu.cfs_quota_us": "50000", "cpu/cpu.cfs_period_us": "100000"}, 1),
+    ],
+)
+def test_build_stays_within_the_cpu_limit_of_a_container(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, files: dict[str, str], expected: int
+) -> None:
+    from hatch_build import _usable_cpus  # `make test` does not install hatchling
+
+    monkeypatch.setattr("os.sched_getaffinity", lambda _: range(8))
+    (tmp_path / "cpu").mkdir()
+    for name, text in files.items():
+        (tmp_path / name).write_text(f"{text}\n")
+    assert _usable_cpus(tmp_path) == expected
