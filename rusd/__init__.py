@@ -6,8 +6,8 @@ ETCD_VERSION = "3.7.4"
 CLUSTER_VERSION = ETCD_VERSION.rpartition(".")[0] + ".0"
 """The etcd cluster and storage version that rusd reports, such as "3.7.0"."""
 COMPILE_REMEDY = (
-    "install a C compiler and Python's headers (apt install gcc python3-dev), then reinstall with "
-    "`pip install .`, without -e or RUSD_COMPILE=0"
+    "reinstall with `pip install .`, without RUSD_COMPILE=0 or -e, which `make run` uses. It "
+    "compiles if it finds a C compiler and Python's headers (apt install gcc python3-dev)"
 )
 """The advice that the log and `rusd doctor` give when a member runs without its compiled
 modules.

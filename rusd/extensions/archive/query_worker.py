@@ -200,7 +200,8 @@ class ArchivedKeyRange:
             (each for each in self._histories[::-1] if target.usable_bases([each.chain.base])), None
         )
         if history is None:
-            raise TargetError(f"the archive starts at {describe_end(self._histories[0].base)}")
+            start = describe_end(self._histories[0].base)
+            raise TargetError(f"the archive starts at {start}. Use that revision, or a later point")
         chain = history.chain
         revision = target.revision
         if revision is None:

@@ -1,5 +1,6 @@
 """Historical queries read the cluster's own history, including across a restore."""
 
+import re
 from contextlib import closing
 
 import pytest
@@ -34,6 +35,18 @@ async def test_repeated_query_sees_later_changes(archive: ArchiveHarness) -> Non
             assert value_at(server, revision, time=later) == b"b", "the cluster is idle"
             with pytest.raises(TargetError, match="the archive ends at"):
                 value_at(server, revision + 1, time=later)
+
+
+async def test_query_before_the_archive_names_a_usable_revision(archive: ArchiveHarness) -> None:
+    async with archive.run_member("data") as member:
+        await archive.put(member, b"a")
+    with server_of(archive, member.archiver.timeline) as server:
+        with pytest.raises(TargetError, match="Use that revision") as raised:
+            value_at(server, time=int(archive.time()) - 3600)
+        (first,) = re.findall(r"revision (\d+)", str(raised.value))
+        request = pb.KeysAtRequest(key=b"k", at=pb.HistoryPoint(revision=int(first)))
+        response = server.respond(QUERY_KEYS_AT, request.SerializeToString(), 0)
+        assert pb.KeysAtResponse.FromString(response).revision == int(first)
 
 
 async def test_history_continues_in_the_parent_up_to_the_restored_point(
