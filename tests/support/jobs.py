@@ -323,7 +323,7 @@ SOAK: Final = {
         ("debootstrap", "dockerd"),
         needs_root=True,
         build=Build.OWN,
-        checks="the image, the Compose cluster, and member add and remove with etcdctl",
+        checks="the image, and the Compose guide: membership changes, upgrade and restore",
     ),
     "kubeadm/init": Job(
         "python -m tests.e2e.containers.image --no-checks $VENV/kubeadm.tar"
