@@ -17,9 +17,9 @@ class WalReader:
         self._log = log
         self._thread = environment.create_executor(1, "log-reader")
         self._tasks = BackgroundTasks()
-        replica.on_load_request.append(self._start_read)
 
-    def _start_read(self, member: int, start: int) -> None:
+    def start_read(self, member: int, start: int) -> None:
+        """Loads the entries from index `start` on for a follower, in the background."""
         self._tasks.start(self._read(member, start))
 
     async def _read(self, member: int, start: int) -> None:

@@ -164,7 +164,7 @@ class Consensus:
             environment=self._environment,
         )
         self.raft_transport = RaftTransport(self.replica, self.peers, self.snapshot_sender)
-        WalReader(self.replica, storage.wal, self._environment, self._log)
+        self._wal_reader = WalReader(self.replica, storage.wal, self._environment, self._log)
 
     def _wants_snapshot(self, message: Message) -> bool:
         is_vetoed = any(veto() for veto in self.snapshot_vetoes)
@@ -289,6 +289,7 @@ class Consensus:
                 self._log,
             )
         )
+        self.replica.on_load_request.append(self._wal_reader.start_read)
         self.replica.on_conf_change.append(self._update_peers)
         storage.feature_level.on_change.append(self._on_feature_level_change)
         self.replica.start(self.proposer, self.entry_applier, self.raft_transport)

@@ -19,7 +19,7 @@ import asyncio
 import os
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Self
@@ -37,8 +37,11 @@ from rusd.membership.local import (
 from rusd.membership.resolution import read_pending_resolution, record_restart
 from rusd.membership.startup import StartupHooks, StartupProcedure
 from rusd.node.environment import REAL_ENVIRONMENT, Environment
+from rusd.node.identity import MemberIdentity
 from rusd.node.proposer import ProposalLimits
 from rusd.node.recovery import recover
+from rusd.pb.membership_pb2 import Resolution
+from rusd.raft.message import InitialState
 from rusd.runtime.files import exists
 from rusd.runtime.log import Logger
 from rusd.runtime.memory_plan import plan_memory
@@ -104,85 +107,17 @@ class Member:
             ensure_format(data_dir, environment.max_feature_level)
             restrict_permissions(data_dir, log)
             quarantine.finish_interrupted_quarantine(data_dir, config.wal_dir)
-            forced_marker = data_dir / _FORCED_MARKER_FILE
-            resolution = read_pending_resolution(data_dir, environment.time())
-            force = resolution.force_new_cluster or (
-                config.force_new_cluster and not exists(forced_marker)
-            )
-            if force:
-                quarantine.clear_corruption_mark(data_dir)
-            local = inspect_data_dir(config, restart, environment.time())
-            if force and local.data_state is DataDirState.RESTORED:
-                local = LocalState(DataDirState.ACTIVE)
-            discovered_config = config
-            if local.data_state in (DataDirState.EMPTY, DataDirState.QUARANTINED):
-                discovered_config = await discover_initial_cluster(config, log)
-                if dial and config.discovery_srv and not config.peer_trusted_ca_file:
-                    # As in etcd. Forged DNS records can name hosts with valid certificates, but
-                    # not for the domain. Later starts have the hosts from the data directory.
-                    dial = dial.with_server_name(config.discovery_srv.removesuffix("."))
-            peer_environment = _with_peer_dialer(environment, config, dial)
-            identity = await StartupProcedure(
-                local, discovered_config, peer_environment, hooks or StartupHooks(), log
-            ).run()
-            force = force and identity is None
-            if identity is not None and not identity.is_joining:
+            plan = await _plan_start(config, restart, dial, environment, hooks, log)
+            if plan.identity is not None and not plan.identity.is_joining:
                 for extension in extensions:
                     await extension.check_bootstrap(environment)
-            if force or restart.resume or resolution.resume or identity is not None:
-                quarantine.clear_divergence(data_dir)
-            if identity is not None and identity.is_joining:
-                set_format(data_dir, 1)  # until a snapshot tells the cluster's feature level
-            engine = environment.open_engine(
-                data_dir / "member", is_small=0 < config.quota_backend_bytes < SMALL_DATABASE_BYTES
-            )
-            opened.callback(engine.close)
-            write_wal = environment.write if config.unsafe_no_fsync else environment.write_synced
-            remover = environment.create_executor(1, "log-remover")
-            wal_dir = resolve_wal_directory(data_dir, config.wal_dir)
-            wal = Wal(
-                wal_dir,
-                write_wal,
-                remover,
-                environment.disk_space,
-                environment.wal_limits,
-                environment.now,
-            )
-            opened.callback(wal.close)
-            if not config.force_new_cluster:
-                forced_marker.unlink(missing_ok=True)
-            elif not force:
-                reason = "an earlier start applied it; to apply it again, start once without it"
-                log.warn(
-                    "--force-new-cluster is ignored",
-                    reason=reason if identity is None else "the member had no data",
-                )
-            recovered = recover(
-                engine,
-                wal,
-                Lessor(environment.lease_clock),
-                identity,
-                log,
-                environment.now,
-                force_new_cluster=force,
-                level=environment.max_feature_level,
-                random=environment.random,
-                keyspace_limits=environment.keyspace_limits,
-                replication_limits=environment.replication_limits,
-            )
-            if identity is None:
-                record_restart(data_dir, resolution)
-            pair_wal_with_database(data_dir, config.wal_dir)
-            check_role(config, recovered.applier.role)
-            if config.force_new_cluster:
-                replace_file(forced_marker, "")
-            limits = limits or _proposal_limits(config)
-            storage = Storage(engine, wal, recovered.applier, peer_environment, log)
+            peer_environment = plan.peer_environment
+            storage, raft_state = _open_storage(config, plan, opened, log)
             consensus = Consensus(
                 config,
                 storage,
-                recovered.raft_state,
-                limits,
+                raft_state,
+                limits or _proposal_limits(config),
                 status_of,
                 shutdown_callbacks.failed,
                 peer_environment,
@@ -291,6 +226,120 @@ class Member:
         self.jobs.defragmenter.stop()
         self.storage.stop_threads()
         self._exit_stack.close()
+
+
+@dataclass(frozen=True, slots=True)
+class _StartPlan:
+    """What a start does with the data directory."""
+
+    identity: MemberIdentity | None
+    """The member to create in an empty directory; None if it `is_resuming`."""
+    forces_new_cluster: bool
+    clears_divergence: bool
+    resolution: Resolution
+    peer_environment: Environment
+
+    @property
+    def is_resuming(self) -> bool:
+        """Whether the member continues with its existing data."""
+        return self.identity is None
+
+
+async def _plan_start(
+    config: Config,
+    restart: RestartRequest,
+    dial: "TlsDialer | None",
+    environment: Environment,
+    hooks: StartupHooks | None,
+    log: Logger,
+) -> _StartPlan:
+    """Inspects the data directory, and waits until the peers' replies allow a start."""
+    data_dir = Path(config.data_dir)
+    resolution = read_pending_resolution(data_dir, environment.time())
+    is_force_requested = resolution.force_new_cluster or (
+        config.force_new_cluster and not exists(data_dir / _FORCED_MARKER_FILE)
+    )
+    if is_force_requested:
+        quarantine.clear_corruption_mark(data_dir)
+    local = inspect_data_dir(config, restart, environment.time())
+    if is_force_requested and local.data_state is DataDirState.RESTORED:
+        local = LocalState(DataDirState.ACTIVE)
+    discovered_config = config
+    if local.data_state in (DataDirState.EMPTY, DataDirState.QUARANTINED):
+        discovered_config = await discover_initial_cluster(config, log)
+        if dial and config.discovery_srv and not config.peer_trusted_ca_file:
+            # As in etcd. Forged DNS records can name hosts with valid certificates, but
+            # not for the domain. Later starts have the hosts from the data directory.
+            dial = dial.with_server_name(config.discovery_srv.removesuffix("."))
+    peer_environment = _with_peer_dialer(environment, config, dial)
+    identity = await StartupProcedure(
+        local, discovered_config, peer_environment, hooks or StartupHooks(), log
+    ).run()
+    is_new = identity is not None
+    return _StartPlan(
+        identity=identity,
+        forces_new_cluster=is_force_requested and not is_new,
+        clears_divergence=is_force_requested or restart.resume or resolution.resume or is_new,
+        resolution=resolution,
+        peer_environment=peer_environment,
+    )
+
+
+def _open_storage(
+    config: Config, plan: _StartPlan, opened: ExitStack, log: Logger
+) -> tuple[Storage, InitialState]:
+    """Opens and recovers the database and the WAL, which `opened` then closes."""
+    data_dir = Path(config.data_dir)
+    environment = plan.peer_environment
+    forced_marker = data_dir / _FORCED_MARKER_FILE
+    if plan.clears_divergence:
+        quarantine.clear_divergence(data_dir)
+    if plan.identity is not None and plan.identity.is_joining:
+        set_format(data_dir, 1)  # until a snapshot tells the cluster's feature level
+    engine = environment.open_engine(
+        data_dir / "member", is_small=0 < config.quota_backend_bytes < SMALL_DATABASE_BYTES
+    )
+    opened.callback(engine.close)
+    write_wal = environment.write if config.unsafe_no_fsync else environment.write_synced
+    remover = environment.create_executor(1, "log-remover")
+    wal_dir = resolve_wal_directory(data_dir, config.wal_dir)
+    wal = Wal(
+        wal_dir,
+        write_wal,
+        remover,
+        environment.disk_space,
+        environment.wal_limits,
+        environment.now,
+    )
+    opened.callback(wal.close)
+    if not config.force_new_cluster:
+        forced_marker.unlink(missing_ok=True)
+    elif not plan.forces_new_cluster:
+        reason = "an earlier start applied it; to apply it again, start once without it"
+        log.warn(
+            "--force-new-cluster is ignored",
+            reason=reason if plan.is_resuming else "the member had no data",
+        )
+    recovered = recover(
+        engine,
+        wal,
+        Lessor(environment.lease_clock),
+        plan.identity,
+        log,
+        environment.now,
+        force_new_cluster=plan.forces_new_cluster,
+        level=environment.max_feature_level,
+        random=environment.random,
+        keyspace_limits=environment.keyspace_limits,
+        replication_limits=environment.replication_limits,
+    )
+    if plan.is_resuming:
+        record_restart(data_dir, plan.resolution)
+    pair_wal_with_database(data_dir, config.wal_dir)
+    check_role(config, recovered.applier.role)
+    if config.force_new_cluster:
+        replace_file(forced_marker, "")
+    return Storage(engine, wal, recovered.applier, environment, log), recovered.raft_state
 
 
 def _finding_sources(

@@ -434,7 +434,6 @@ class Applier:
 
         Returns the generator that applies that request, or None if the entry is finished.
         """
-        handlers = self.handlers
         results = context.results
         failures = context.failures
         number = context.applied_count - 1
@@ -445,7 +444,7 @@ class Applier:
             caller = request.caller
             tag = request.tag
             try:
-                outcome = handlers[request.kind](_parsed(request))
+                outcome = self.handlers[request.kind](_parsed(request))
             except REQUEST_ERRORS as error:
                 failures.append((caller, tag, strip_traceback(error)))
             except Exception as error:
@@ -742,7 +741,12 @@ class Applier:
         return checked
 
     def _select_handlers(self) -> None:
-        """Selects the request handlers for the current auth state, role and alarms.
+        """Replaces `handlers`, after a change to the auth state, the role or the alarms."""
+        self.role.refresh()
+        self.handlers = self._build_handlers()
+
+    def _build_handlers(self) -> dict[int, RequestHandler]:
+        """Returns the request handlers for the current auth state, role and alarms.
 
         While auth is enabled they check permissions, and while an alarm is active they reject the
         requests that it forbids. Otherwise no request pays for a check. All members reject the same
@@ -751,29 +755,29 @@ class Applier:
         As in etcd since 3.6, a forbidden request gets the alarm's error even if its caller lacks
         permission. All other requests keep their permission check.
         """
-        self.handlers.update(self._unchecked_handlers)
+        handlers = self._unchecked_handlers.copy()
         if self.authorizer.store.enabled:
-            self.handlers.update(self._auth_handlers)
-        self.role.refresh()
+            handlers.update(self._auth_handlers)
         if not self.role.is_writable:
-            self.handlers.update(dict.fromkeys(PRIMARY_ONLY_KINDS, _refuse_as_not_primary))
-            return
+            handlers.update(dict.fromkeys(PRIMARY_ONLY_KINDS, _refuse_as_not_primary))
+            return handlers
         rejection = self.alarms.rejection_error
         if rejection is None:
-            return
+            return handlers
 
         def refuse(_: Any) -> WriteResult:
             raise rejection
 
         if rejection is CorruptError:
             for kind in _MUTATING_KINDS:
-                self.handlers[kind] = refuse
+                handlers[kind] = refuse
         else:
-            self.handlers[RequestKind.PUT] = self.handlers[RequestKind.LEASE_GRANT] = refuse
-            allowed = self.handlers[RequestKind.TXN]
-            self.handlers[RequestKind.TXN] = lambda plan: (
+            handlers[RequestKind.PUT] = handlers[RequestKind.LEASE_GRANT] = refuse
+            allowed = handlers[RequestKind.TXN]
+            handlers[RequestKind.TXN] = lambda plan: (
                 self._txn_from_reserve(plan) if plan.has_puts else allowed(plan)
             )
+        return handlers
 
     def change_members(self, change: MemberChange) -> MembershipError | InternalError | None:
         """Applies a membership change. Returns the error if it is invalid or hits a bug; otherwise
