@@ -110,8 +110,8 @@ class ElectionService:
                 first = await wait_for_event(client, Event.PUT, create)
                 if first is None:
                     continue
-                header = first[0]
-                leader = first[1].kv
+                header, event = first
+                leader = event.kv
                 # The header may have a later revision, and further events up to it may follow.
                 after_revision = leader.mod_revision
             await send(pb.LeaderResponse(header=header, kv=leader))

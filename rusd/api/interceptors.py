@@ -179,9 +179,9 @@ class AdmissionInterceptor:
             return _reject(stream, errors.AUTH_NOT_READY)
         if self._membership.awaits_promotion and method.path not in _LEARNER_METHODS:
             return _reject(stream, errors.NOT_SUPPORTED_FOR_LEARNER)
-        if (obstacle := self._availability.rejection(method.path)) is not None:
+        if (rejection_status := self._availability.rejection(method.path)) is not None:
             resume = partial(self._admit_stream, method, catch_up, stream)
-            held = _PendingStream(stream, resume, partial(_reject, stream, obstacle))
+            held = _PendingStream(stream, resume, partial(_reject, stream, rejection_status))
             self._hold(held.release, held.abandon)
             return held
         requires_leader = _requires_leader(stream.head)
@@ -261,7 +261,7 @@ class AdmissionInterceptor:
             and not self._membership.awaits_promotion
             and not self._authenticator.store.enabled
             and not self._requires_auth
-            and self._availability.obstacle is None
+            and self._availability.rejection_status is None
         )
         self._dispatcher.set_gate(None if idle else self._admit_calls)
         if leader and self._no_leader_timer is not None:
@@ -298,10 +298,10 @@ class AdmissionInterceptor:
             for connection, stream, _, _ in calls:
                 connection.fail(stream, errors.AUTH_NOT_READY)
             return []
-        if (obstacle := self._availability.rejection(path)) is not None:
+        if (rejection_status := self._availability.rejection(path)) is not None:
             for call in calls:
                 parked = ParkedCall(call, partial(self._dispatcher.requeue, path))
-                self._hold(parked.resume, partial(parked.fail, obstacle))
+                self._hold(parked.resume, partial(parked.fail, rejection_status))
             return []
         if self._membership.awaits_promotion or not self._replica.leader:
             calls = self._filter_for_learner_or_no_leader(path, calls)

@@ -42,6 +42,7 @@ class MaintenanceService:
 
     def __init__(
         self,
+        *,
         pipeline: Pipeline,
         proposer: Proposer,
         replica: Replica,

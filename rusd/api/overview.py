@@ -49,6 +49,7 @@ class ClusterStatusService:
 
     def __init__(
         self,
+        *,
         maintenance: MaintenanceService,
         membership: Membership,
         peers: PeerTransport,

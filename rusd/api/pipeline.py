@@ -154,6 +154,7 @@ class Pipeline:
 
     def __init__(
         self,
+        *,
         proposer: Proposer,
         keyspace: Keyspace,
         barrier: ReadBarrier,

@@ -9,7 +9,7 @@ class ConfigError(Exception):
     `exit_code`.
     """
 
-    def __init__(self, text: str, exit_code: int = 1) -> None:
+    def __init__(self, text: str, *, exit_code: int = 1) -> None:
         super().__init__(text)
         self.exit_code = exit_code
 

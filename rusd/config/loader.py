@@ -108,16 +108,18 @@ def parse_command_line(args: Sequence[str]) -> dict[str, str]:
             raise ConfigError(f"'{argument}' is not a valid flag")
         name, equals, text = argument.removeprefix("-").removeprefix("-").partition("=")
         if not name or name.startswith("-"):
-            raise ConfigError(f"bad flag syntax: {argument}", 2)
+            raise ConfigError(f"bad flag syntax: {argument}", exit_code=2)
         if name not in FLAGS and name not in _NON_CONFIG_FLAGS and not is_deprecated(name):
-            raise ConfigError(f"flag provided but not defined: --{name}{_suggest_flag(name)}", 2)
+            raise ConfigError(
+                f"flag provided but not defined: --{name}{_suggest_flag(name)}", exit_code=2
+            )
         if not equals:
             if _NON_CONFIG_FLAGS[name] if name in _NON_CONFIG_FLAGS else _is_switch(name):
                 text = "true"
             elif remaining:
                 text = remaining.pop()
             else:
-                raise ConfigError(f"flag needs an argument: --{name}", 2)
+                raise ConfigError(f"flag needs an argument: --{name}", exit_code=2)
         raw_values[name] = text
     return raw_values
 
@@ -138,7 +140,9 @@ def _parse_flag_value(flag: ServerFlag, text: str) -> object:
     try:
         return flag.value_type.parse(text)
     except ValueError as error:
-        raise ConfigError(f'invalid value "{text}" for flag -{flag.name}: {error}', 2) from None
+        raise ConfigError(
+            f'invalid value "{text}" for flag -{flag.name}: {error}', exit_code=2
+        ) from None
 
 
 def _add_environment(values: dict[str, object], environ: Mapping[str, str]) -> list[str]:

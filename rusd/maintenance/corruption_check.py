@@ -54,6 +54,7 @@ class CorruptionChecker:
 
     def __init__(
         self,
+        *,
         proposer: Proposer,
         replica: Replica,
         keyspace: Keyspace,

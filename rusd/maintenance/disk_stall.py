@@ -53,7 +53,7 @@ class DiskStallMonitor:
         self._window_timer = PeriodicTask(_FSYNC_WINDOW_S, self.end_fsync_window)
         leadership.register_problem(TransferReason.DISK_STALL, lambda: self._is_stalled)
         leadership.register_latent_problem(
-            TransferReason.DISK_STALL, lambda: self._is_slow() or replica.is_write_stalled
+            TransferReason.DISK_STALL, lambda: self._is_slow() or replica.is_backend_stalled
         )
 
     def start(self) -> None:
@@ -93,7 +93,9 @@ class DiskStallMonitor:
 
     def _poll(self) -> None:
         replica = self._replica
-        is_wal_stalled = replica.is_writing and self._is_slow() and replica.disk_full_error is None
+        is_wal_stalled = (
+            replica.is_wal_writing and self._is_slow() and replica.disk_full_error is None
+        )
         is_stalled = is_wal_stalled or replica.write_stall_s > self._stall_timeout_s
         if is_stalled != self._is_stalled:
             self._is_stalled = is_stalled

@@ -60,7 +60,7 @@ class ServiceProbe:
         replica = self._replica
         if not (replica.leader and self.has_timed_out):
             return self._links.write_obstacle
-        if replica.is_write_stalled:
+        if replica.is_backend_stalled:
             return "RocksDB writes are stalled"
         return self._links.write_obstacle or "it cannot catch up with the cluster's commit index"
 

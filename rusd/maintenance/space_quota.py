@@ -71,6 +71,7 @@ class SpaceQuotaMonitor:
 
     def __init__(
         self,
+        *,
         proposer: Proposer,
         replica: Replica,
         keyspace: Keyspace,

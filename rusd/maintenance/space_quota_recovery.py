@@ -43,6 +43,7 @@ class SpaceQuotaRecovery:
 
     def __init__(
         self,
+        *,
         quota: SpaceQuotaMonitor,
         proposer: Proposer,
         replica: Replica,

@@ -49,6 +49,7 @@ class SummaryChecker:
 
     def __init__(
         self,
+        *,
         replica: Replica,
         applier: Applier,
         reads: ReadIndexBatcher,

@@ -105,6 +105,7 @@ class HistoryMonitor:
 
     def __init__(
         self,
+        *,
         config: Config,
         replica: Replica,
         keyspace: Keyspace,

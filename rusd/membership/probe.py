@@ -193,8 +193,8 @@ def find_superseding_peer(
     that appears at the same URLs later. It must also override `own_decisions`, those in favour of
     the local history, and those against the peer, which a lagging member knows only from others.
 
-    `registered_urls` are given if the member is known to run at them. A decision of its own history
-    that names other URLs is then about a clone of its disk.
+    `registered_urls` are given if the member is known to run at them. If the logs then agree but
+    the URLs differ, the operator meant a copy of this disk, so the decision is ignored.
     """
     reported = [entry for reply in replies for entry in reply.state.superseded]
     for reply in replies:

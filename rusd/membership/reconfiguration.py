@@ -90,6 +90,7 @@ class MembershipChanger:
 
     def __init__(
         self,
+        *,
         proposer: Proposer,
         replica: Replica,
         membership: Membership,

@@ -50,6 +50,7 @@ class RejoinServer:
 
     def __init__(
         self,
+        *,
         membership_changer: MembershipChanger,
         membership: Membership,
         replica: Replica,

@@ -45,6 +45,7 @@ class CorruptionRepair:
 
     def __init__(
         self,
+        *,
         config: Config,
         replica: Replica,
         membership: Membership,

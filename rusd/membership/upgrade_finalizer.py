@@ -48,6 +48,7 @@ class UpgradeFinalizer:
 
     def __init__(
         self,
+        *,
         data_dir: Path,
         supported_level: int,
         delay_s: float,

@@ -42,6 +42,7 @@ class EntryApplier:
 
     def __init__(
         self,
+        *,
         applier: Applier,
         raw: RawNode,
         pending: PendingProposals,

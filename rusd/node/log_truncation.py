@@ -52,6 +52,7 @@ class LogTruncator:
 
     def __init__(
         self,
+        *,
         replica: Replica,
         keyspace: Keyspace,
         membership: Membership,

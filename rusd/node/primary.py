@@ -32,11 +32,11 @@ class PrimaryAvailability:
         self.on_change = role.on_change
 
     @property
-    def obstacle(self) -> Status | None:
+    def rejection_status(self) -> Status | None:
         return _STANDBY_IS_OFF if self._role.is_standby else None
 
     def rejection(self, _path: str, /) -> Status | None:
-        return self.obstacle
+        return self.rejection_status
 
     def copied_until(self) -> float | None:
         return None

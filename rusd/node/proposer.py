@@ -101,6 +101,7 @@ class Proposer:
 
     def __init__(
         self,
+        *,
         replica: Replica,
         pending: PendingProposals,
         connections: RaftTransport,
@@ -412,12 +413,12 @@ class Proposer:
         ):
             self._move_to_backlog()
         replica = self._replica
-        if replica.is_write_stalled:
+        if replica.is_backend_stalled:
             return False
         in_flight = len(self._pending.batches)
         if in_flight:
             # A leader's next entry could not be fsynced yet anyway. A follower's has a way to go.
-            if (replica.is_leader and replica.is_writing) or (
+            if (replica.is_leader and replica.is_wal_writing) or (
                 in_flight >= self.limits.max_inflight_batches and self._is_at_inflight_limit()
             ):
                 return False

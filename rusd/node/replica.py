@@ -286,7 +286,7 @@ class Replica:
         return self._stopped
 
     @property
-    def is_writing(self) -> bool:
+    def is_wal_writing(self) -> bool:
         """Whether a WAL write is in flight."""
         return self._inflight_writes > 0
 
@@ -297,13 +297,13 @@ class Replica:
         return max(self._now() - since if since > 0 else 0.0, self._wal_writer.last_write_s)
 
     @property
-    def is_write_stalled(self) -> bool:
+    def is_backend_stalled(self) -> bool:
         """Whether applying waits for the backend's flushes or compactions to catch up."""
         return self._write_stalled_since is not None
 
     @property
     def write_stall_s(self) -> float:
-        """For how long `is_write_stalled` has been true, or 0."""
+        """For how long `is_backend_stalled` has been true, or 0."""
         since = self._write_stalled_since
         return 0.0 if since is None else self._now() - since
 
@@ -316,7 +316,7 @@ class Replica:
 
     def receive(self, messages: Sequence[Message]) -> None:
         """Passes messages from peers to the Raft core and processes the result."""
-        if self._unapplied_bytes > self._max_unapplied_bytes and self.is_write_stalled:
+        if self._unapplied_bytes > self._max_unapplied_bytes and self.is_backend_stalled:
             # The others may commit at any rate. To Raft, these messages were lost.
             messages = [message for message in messages if not message.entries]
         step = self.raw.step
@@ -694,7 +694,7 @@ class Replica:
             self.fail(error)
 
     def _poll_write_stall(self) -> bool:
-        """Updates and returns `is_write_stalled`."""
+        """Updates and returns `is_backend_stalled`."""
         is_stalled = self._state_machine.is_write_stalled()
         if is_stalled and self._write_stalled_since is None:
             self._write_stalled_since = self._now()
@@ -742,7 +742,7 @@ class Replica:
     @property
     def is_apply_delayed(self) -> bool:
         """Whether committed entries wait for a large entry or for a write stall."""
-        return self.is_applying_large_entry or self.is_write_stalled
+        return self.is_applying_large_entry or self.is_backend_stalled
 
     def lacks_only_key_writes(self, index: int) -> bool:
         """Returns whether applying is delayed, and the few unapplied entries up to `index` only

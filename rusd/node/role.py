@@ -45,12 +45,12 @@ class RoleAvailability(Protocol):
     """Which calls the cluster's role keeps this member from serving. On a primary, none."""
 
     @property
-    def obstacle(self) -> Status | None:
+    def rejection_status(self) -> Status | None:
         """Why some calls cannot be served now; None if all can."""
 
     @property
     def on_change(self) -> list[Callable[[], None]]:
-        """Callbacks that run when `obstacle` has changed."""
+        """Callbacks that run when `rejection_status` has changed."""
 
     @property
     def unready_reason(self) -> str:

@@ -61,6 +61,7 @@ class Consensus:
 
     def __init__(
         self,
+        *,
         config: Config,
         storage: Storage,
         persisted: InitialState,
@@ -179,31 +180,31 @@ class Consensus:
         self.replica.on_leader_change.append(lambda: self.headers.set_term(self.raw_node.term))
         pending = PendingProposals()
         self.proposer = Proposer(
-            self.replica,
-            pending,
-            self.raft_transport,
-            storage.authorizer.store,
-            storage.feature_level,
-            storage.role,
-            storage.membership,
-            storage.keyspace.consistent_index.term,
-            status_of,
-            self._log,
-            limits,
-            self._environment.random,
+            replica=self.replica,
+            pending=pending,
+            connections=self.raft_transport,
+            auth=storage.authorizer.store,
+            level=storage.feature_level,
+            role=storage.role,
+            membership=storage.membership,
+            applied_term=storage.keyspace.consistent_index.term,
+            status_of=status_of,
+            log=self._log,
+            limits=limits,
+            random=self._environment.random,
         )
         self.entry_applier = EntryApplier(
-            storage.applier,
-            self.raw_node,
-            pending,
-            self.replica.notify_conf_change,
-            self.proposer.divert,
-            self.proposer.on_batch_applied,
-            self.headers,
-            status_of,
-            self._log,
-            limits,
-            self._environment,
+            applier=storage.applier,
+            raw=self.raw_node,
+            pending=pending,
+            on_conf_change=self.replica.notify_conf_change,
+            divert=self.proposer.divert,
+            on_batch_applied=self.proposer.on_batch_applied,
+            headers=self.headers,
+            status_of=status_of,
+            log=self._log,
+            limits=limits,
+            environment=self._environment,
         )
 
     def _create_read_path(self, storage: Storage, timeout_s: float) -> None:
@@ -231,16 +232,16 @@ class Consensus:
         self, config: Config, storage: Storage, timeout_s: float
     ) -> None:
         self.membership_changer = MembershipChanger(
-            self.proposer,
-            self.replica,
-            storage.membership,
-            self.peers,
-            timeout_s,
-            config.strict_reconfig_check,
-            config.max_learners,
-            self._environment.time,
-            self._environment.random,
-            self._environment.replication_limits,
+            proposer=self.proposer,
+            replica=self.replica,
+            membership=storage.membership,
+            peers=self.peers,
+            timeout=timeout_s,
+            strict=config.strict_reconfig_check,
+            max_learners=config.max_learners,
+            time=self._environment.time,
+            random=self._environment.random,
+            limits=self._environment.replication_limits,
         )
 
     def _create_lease_handlers(self, config: Config, storage: Storage, timeout_s: float) -> None:

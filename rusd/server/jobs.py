@@ -104,16 +104,16 @@ class BackgroundJobs:
             self._environment,
         )
         self.log_truncator = LogTruncator(
-            consensus.replica,
-            storage.keyspace,
-            storage.membership,
-            storage.engine,
-            storage.wal,
-            consensus.raft_transport.is_reachable,
-            storage.executor,
-            self._log,
-            config.snapshot_count,
-            self._environment.replication_limits,
+            replica=consensus.replica,
+            keyspace=storage.keyspace,
+            membership=storage.membership,
+            engine=storage.engine,
+            wal=storage.wal,
+            is_reachable=consensus.raft_transport.is_reachable,
+            executor=storage.executor,
+            log=self._log,
+            flush_interval_entries=config.snapshot_count,
+            limits=self._environment.replication_limits,
         )
         self.flusher = PeriodicFlusher(
             storage.engine, storage.keyspace, storage.executor, self._environment, self._log
@@ -153,57 +153,57 @@ class BackgroundJobs:
         self, config: Config, storage: Storage, consensus: Consensus
     ) -> None:
         self.space_quota_monitor = SpaceQuotaMonitor(
-            consensus.proposer,
-            consensus.replica,
-            storage.keyspace,
-            storage.alarms,
-            storage.engine.live_size,
-            config.quota_backend_bytes,
-            storage.stored_memory_bytes,
-            plan_memory().max_share_bytes,
-            self._log,
+            proposer=consensus.proposer,
+            replica=consensus.replica,
+            keyspace=storage.keyspace,
+            alarms=storage.alarms,
+            db_size=storage.engine.live_size,
+            quota_bytes=config.quota_backend_bytes,
+            memory_used=storage.stored_memory_bytes,
+            max_memory_bytes=plan_memory().max_share_bytes,
+            log=self._log,
         )
         exempt_staged_snapshots(storage.engine, storage.role, storage.executor)
         self._space_quota_recovery: SpaceQuotaRecovery | None = None
         if config.reclaim_space:
             self._space_quota_recovery = SpaceQuotaRecovery(
-                self.space_quota_monitor,
-                consensus.proposer,
-                consensus.replica,
-                storage.alarms,
-                consensus.raft_transport,
-                self.defragmenter,
-                self._auto_compactor,
-                self.remediation_log,
-                self._log,
+                quota=self.space_quota_monitor,
+                proposer=consensus.proposer,
+                replica=consensus.replica,
+                alarms=storage.alarms,
+                raft_transport=consensus.raft_transport,
+                defragmenter=self.defragmenter,
+                auto_compactor=self._auto_compactor,
+                remediation_log=self.remediation_log,
+                log=self._log,
             )
             self.compactor.on_finished.append(self._space_quota_recovery.defragment_if_needed)
 
     def _create_monitors(self, config: Config, storage: Storage, consensus: Consensus) -> None:
         checks_compactions = COMPACT_HASH_CHECK in config.feature_gates
         self.corruption_checker = CorruptionChecker(
-            consensus.proposer,
-            consensus.replica,
-            storage.keyspace,
-            storage.membership,
-            storage.alarms,
-            storage.role,
-            consensus.read_index,
-            consensus.peers,
-            self.compactor,
-            config.corrupt_check_time,
-            config.compact_hash_check_time if checks_compactions else 0,
-            self._log,
+            proposer=consensus.proposer,
+            replica=consensus.replica,
+            keyspace=storage.keyspace,
+            membership=storage.membership,
+            alarms=storage.alarms,
+            role=storage.role,
+            reads=consensus.read_index,
+            peers=consensus.peers,
+            compactor=self.compactor,
+            full_interval_s=config.corrupt_check_time,
+            compaction_interval_s=config.compact_hash_check_time if checks_compactions else 0,
+            log=self._log,
         )
         self.summary_checker = SummaryChecker(
-            consensus.replica,
-            storage.applier,
-            consensus.read_index,
-            consensus.peers,
-            storage.engine,
-            storage.executor,
-            Path(config.data_dir),
-            self._log,
+            replica=consensus.replica,
+            applier=storage.applier,
+            reads=consensus.read_index,
+            peers=consensus.peers,
+            engine=storage.engine,
+            threads=storage.executor,
+            data_dir=Path(config.data_dir),
+            log=self._log,
         )
         self.revision_times = RevisionTimeIndex(
             Path(config.data_dir, "member", "revision-times"),
@@ -234,16 +234,16 @@ class BackgroundJobs:
         self, config: Config, storage: Storage, consensus: Consensus
     ) -> None:
         self.upgrade_finalizer = UpgradeFinalizer(
-            Path(config.data_dir),
-            self._environment.max_feature_level,
-            config.upgrade_finalize,
-            consensus.proposer,
-            consensus.replica,
-            storage.membership,
-            storage.feature_level,
-            consensus.peers,
-            partial(self._loop.run_in_executor, storage.executor),
-            self._log,
+            data_dir=Path(config.data_dir),
+            supported_level=self._environment.max_feature_level,
+            delay_s=config.upgrade_finalize,
+            proposer=consensus.proposer,
+            replica=consensus.replica,
+            membership=storage.membership,
+            level=storage.feature_level,
+            peers=consensus.peers,
+            run_blocking=partial(self._loop.run_in_executor, storage.executor),
+            log=self._log,
         )
 
     def _create_history_monitor(
@@ -257,31 +257,31 @@ class BackgroundJobs:
             Path(config.data_dir), storage.membership, consensus.proposer, flush, self._environment
         )
         self.history_monitor = HistoryMonitor(
-            config,
-            consensus.replica,
-            storage.keyspace,
-            storage.membership,
-            consensus.peers,
-            self._data_health,
-            self._resolutions,
-            self._shutdown_callbacks.restart,
-            self._environment,
-            self._log,
+            config=config,
+            replica=consensus.replica,
+            keyspace=storage.keyspace,
+            membership=storage.membership,
+            peers=consensus.peers,
+            health=self._data_health,
+            resolutions=self._resolutions,
+            restart=self._shutdown_callbacks.restart,
+            environment=self._environment,
+            log=self._log,
         )
 
     def _create_replacement_jobs(
         self, config: Config, storage: Storage, consensus: Consensus
     ) -> None:
         RejoinServer(
-            consensus.membership_changer,
-            storage.membership,
-            consensus.replica,
-            consensus.read_index,
-            consensus.peers,
-            self._environment.call_peer,
-            self.remediation_log,
-            config.auto_rejoin,
-            self._resolutions,
+            membership_changer=consensus.membership_changer,
+            membership=storage.membership,
+            replica=consensus.replica,
+            reads=consensus.read_index,
+            peers=consensus.peers,
+            call_peer=self._environment.call_peer,
+            remediation_log=self.remediation_log,
+            is_enabled=config.auto_rejoin,
+            resolutions=self._resolutions,
         )
         self._promoter = LearnerPromoter(
             consensus.membership_changer,
@@ -293,16 +293,16 @@ class BackgroundJobs:
             self.remediation_log,
         )
         self._repair = CorruptionRepair(
-            config,
-            consensus.replica,
-            storage.membership,
-            consensus.peers,
-            consensus.membership_changer,
-            consensus.leadership,
-            self._data_health,
-            self.remediation_log,
-            self._environment,
-            self._log,
+            config=config,
+            replica=consensus.replica,
+            membership=storage.membership,
+            peers=consensus.peers,
+            membership_changer=consensus.membership_changer,
+            leadership=consensus.leadership,
+            health=self._data_health,
+            remediation_log=self.remediation_log,
+            environment=self._environment,
+            log=self._log,
         )
 
     def _track_own_membership(self, config: Config, storage: Storage, consensus: Consensus) -> None:

@@ -114,14 +114,14 @@ class Member:
             peer_environment = plan.peer_environment
             storage, raft_state = _open_storage(config, plan, opened, log)
             consensus = Consensus(
-                config,
-                storage,
-                raft_state,
-                limits or _proposal_limits(config),
-                status_of,
-                shutdown_callbacks.failed,
-                peer_environment,
-                log,
+                config=config,
+                storage=storage,
+                persisted=raft_state,
+                limits=limits or _proposal_limits(config),
+                status_of=status_of,
+                on_failure=shutdown_callbacks.failed,
+                environment=peer_environment,
+                log=log,
             )
             guard_role(config, storage.role, shutdown_callbacks.failed)
             jobs = BackgroundJobs(

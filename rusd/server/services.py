@@ -118,14 +118,14 @@ class Services:
         self, storage: Storage, consensus: Consensus, dispatcher: BatchDispatcher
     ) -> None:
         self.pipeline = Pipeline(
-            consensus.proposer,
-            storage.keyspace,
-            consensus.read_barrier,
-            consensus.headers,
-            self.authenticator,
-            dispatcher.memory,
-            self._config.warning_unary_request_duration,
-            self._log,
+            proposer=consensus.proposer,
+            keyspace=storage.keyspace,
+            barrier=consensus.read_barrier,
+            headers=consensus.headers,
+            authenticator=self.authenticator,
+            memory=dispatcher.memory,
+            slow_request_s=self._config.warning_unary_request_duration,
+            log=self._log,
         )
         self.kv = KVService(
             self.pipeline,
@@ -164,18 +164,18 @@ class Services:
 
     def _create_maintenance_services(self, storage: Storage, consensus: Consensus) -> None:
         self.maintenance = MaintenanceService(
-            self.pipeline,
-            consensus.proposer,
-            self._replica,
-            storage.membership,
-            storage.alarms,
-            consensus.availability,
-            storage.engine,
-            self._member.jobs.compactor,
-            self._member.jobs.defragmenter,
-            consensus.leader_transfer,
-            self._member.jobs.service_probe,
-            self._config.quota_backend_bytes,
+            pipeline=self.pipeline,
+            proposer=consensus.proposer,
+            replica=self._replica,
+            membership=storage.membership,
+            alarms=storage.alarms,
+            availability=consensus.availability,
+            engine=storage.engine,
+            compactor=self._member.jobs.compactor,
+            defragmentation=self._member.jobs.defragmenter,
+            transfer=consensus.leader_transfer,
+            probe=self._member.jobs.service_probe,
+            quota=self._config.quota_backend_bytes,
         )
         backup_threads = self._member.environment.create_executor(MAX_OPEN_BACKUPS, "backup")
         self.snapshot = SnapshotService(
@@ -187,16 +187,16 @@ class Services:
     def _create_health_checks(self, storage: Storage, consensus: Consensus) -> None:
         self._health = HealthService()
         self.health_checks = HealthChecks(
-            storage.keyspace,
-            storage.membership,
-            storage.alarms,
-            self._replica,
-            consensus.read_barrier,
-            storage.corruption_reporter,
-            lambda: self._member.jobs.history_monitor.blocking_problem,
-            consensus.availability,
-            consensus.links,
-            self._member.jobs.service_probe,
+            keyspace=storage.keyspace,
+            membership=storage.membership,
+            alarms=storage.alarms,
+            replica=self._replica,
+            reads=consensus.read_barrier,
+            corruption_reporter=storage.corruption_reporter,
+            describe_conflict=lambda: self._member.jobs.history_monitor.blocking_problem,
+            availability=consensus.availability,
+            links=consensus.links,
+            probe=self._member.jobs.service_probe,
         )
 
     def _create_admission(
@@ -222,17 +222,17 @@ class Services:
             *self.maintenance.rpcs(),
             *self.snapshot.rpcs(),
             *ClusterStatusService(
-                self.maintenance,
-                storage.membership,
-                consensus.peers,
-                consensus.headers,
-                self._member.jobs.upgrade_finalizer,
-                storage.feature_level,
-                self._member.jobs.remediation_log,
-                consensus.election_log,
-                self._member.diagnostics,
-                self.snapshot,
-                self._report_extensions,
+                maintenance=self.maintenance,
+                membership=storage.membership,
+                peers=consensus.peers,
+                headers=consensus.headers,
+                finalizer=self._member.jobs.upgrade_finalizer,
+                feature_level=storage.feature_level,
+                remediations=self._member.jobs.remediation_log,
+                elections=consensus.election_log,
+                diagnostics=self._member.diagnostics,
+                snapshot_service=self.snapshot,
+                report_extensions=self._report_extensions,
             ).rpcs(),
             *ClusterService(consensus.membership_changer, self.pipeline).rpcs(),
             *AuthService(

@@ -16,12 +16,12 @@ _TLS_VERSIONS = {"TLS1.2": TLSVersion.TLSv1_2, "TLS1.3": TLSVersion.TLSv1_3}
 
 
 def server_context(
-    settings: TlsConfig, *, expired: bool = False, trust: TrustStore | None = None
+    settings: TlsConfig, *, allow_expired: bool = False, trust: TrustStore | None = None
 ) -> ssl.SSLContext:
     """Returns the SSL context for inbound connections.
 
     Raises TlsError if the certificate, key or CA files are unusable. An expired certificate is
-    accepted only if `expired` is set. `trust` supplies the CAs instead of their file alone.
+    accepted only if `allow_expired` is set. `trust` supplies the CAs instead of their file alone.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     _set_versions_and_ciphers(context, settings)
@@ -36,17 +36,17 @@ def server_context(
     if settings.requires_client_certificate:
         _load_trusted_cas(context, settings.trusted_ca_file, trust, ssl.Purpose.CLIENT_AUTH)
         context.verify_mode = ssl.CERT_REQUIRED
-    _load_key_pair(context, settings.cert_file, settings.key_file, expired)
+    _load_key_pair(context, settings.cert_file, settings.key_file, allow_expired)
     return context
 
 
 def dial_context(
-    settings: TlsConfig, *, expired: bool = False, trust: TrustStore | None = None
+    settings: TlsConfig, *, allow_expired: bool = False, trust: TrustStore | None = None
 ) -> ssl.SSLContext:
     """Returns the SSL context for outbound connections.
 
     Raises TlsError if the certificate, key or CA files are unusable. An expired certificate is
-    accepted only if `expired` is set. `trust` supplies the CAs instead of their file alone.
+    accepted only if `allow_expired` is set. `trust` supplies the CAs instead of their file alone.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     _set_versions_and_ciphers(context, settings)
@@ -56,9 +56,9 @@ def dial_context(
     else:
         _load_trusted_cas(context, settings.trusted_ca_file, trust, ssl.Purpose.SERVER_AUTH)
     if settings.dial_cert_file:
-        _load_key_pair(context, settings.dial_cert_file, settings.dial_key_file, expired)
+        _load_key_pair(context, settings.dial_cert_file, settings.dial_key_file, allow_expired)
     elif settings.cert_file:
-        _load_key_pair(context, settings.cert_file, settings.key_file, expired)
+        _load_key_pair(context, settings.cert_file, settings.key_file, allow_expired)
     return context
 
 
@@ -76,11 +76,13 @@ def _set_versions_and_ciphers(context: ssl.SSLContext, settings: TlsConfig) -> N
         ) from None
 
 
-def _load_key_pair(context: ssl.SSLContext, cert_file: str, key_file: str, expired: bool) -> None:
+def _load_key_pair(
+    context: ssl.SSLContext, cert_file: str, key_file: str, allow_expired: bool
+) -> None:
     try:
         check_key_pair(cert_file, key_file)
     except CertificateExpiredError:
-        if not expired:
+        if not allow_expired:
             raise
     try:
         # Without a password callback, OpenSSL would block on a prompt at the terminal.

@@ -93,7 +93,7 @@ def _create_acceptor(settings: TlsConfig, verifier: PeerCertVerifier, log: Logge
 def _reloading_context(
     build: Callable[..., ssl.SSLContext], settings: TlsConfig, log: Logger
 ) -> FileReloader[ssl.SSLContext]:
-    build_expired = partial(build, settings, expired=True)
+    build_expired = partial(build, settings, allow_expired=True)
     return FileReloader(partial(build, settings), settings.files, log, build_expired)
 
 

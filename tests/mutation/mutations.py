@@ -360,7 +360,7 @@ MUTATIONS: Final = {
     ),
     "standby-administered-without-users": SourceMutation(
         "extensions/standby/availability.py",
-        "None if self._role.state.has_copy else obstacle",
+        "None if self._role.state.has_copy else rejection_status",
         "None",
         (f"{_STANDBY_AUTH}::test_standby_without_users_yet_rejects_every_change",),
     ),
@@ -870,7 +870,7 @@ MUTATIONS: Final = {
     ),
     "forces-new-cluster-again": SourceMutation(
         "server/member.py",
-        "config.force_new_cluster and not exists(forced_marker)",
+        "config.force_new_cluster and not exists(data_dir / _FORCED_MARKER_FILE)",
         "config.force_new_cluster",
         (
             f"{_STARTUP_SLOW}"
@@ -1682,7 +1682,7 @@ MUTATIONS: Final = {
     ),
     "reserve-on-a-standby": SourceMutation(
         "statemachine/apply.py",
-        "_refuse_as_not_primary))\n            return\n",
+        "_refuse_as_not_primary))\n            return handlers\n",
         "_refuse_as_not_primary))\n",
         (f"{_RESERVE}::test_reserve_is_closed_unless_the_cluster_is_writable",),
     ),

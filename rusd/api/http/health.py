@@ -51,6 +51,7 @@ class HealthChecks:
 
     def __init__(
         self,
+        *,
         keyspace: Keyspace,
         membership: Membership,
         alarms: AlarmStore,

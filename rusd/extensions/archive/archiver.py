@@ -457,7 +457,14 @@ class Archiver:
         if timeline.name != status.timeline:
             status = self._status = ArchiveStatus()
         self._session = ArchiveSession(
-            context, client, settings, keyring, self._clocks, status, timeline, end
+            context=context,
+            client=client,
+            settings=settings,
+            keyring=keyring,
+            clocks=self._clocks,
+            status=status,
+            timeline=timeline,
+            end=end,
         )
         try:
             await self._session.run()

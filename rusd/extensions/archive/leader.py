@@ -69,6 +69,7 @@ class ArchiveSession:
 
     def __init__(
         self,
+        *,
         context: ArchiveContext,
         client: StoreClient,
         settings: pb.Settings,
@@ -539,7 +540,16 @@ async def flush_without_leader(
     if position.index <= applied and not matches_applied_log(context, position):
         raise ArchiveError("the timeline has another history")
     if position.index < applied:
-        session = ArchiveSession(context, client, settings, keyring, clocks, status, timeline, end)
+        session = ArchiveSession(
+            context=context,
+            client=client,
+            settings=settings,
+            keyring=keyring,
+            clocks=clocks,
+            status=status,
+            timeline=timeline,
+            end=end,
+        )
         await session.run_once()
     if status.needs_base_backup or not end.has_base_backup:
         raise ArchiveError("the newest changes need a base backup, which is not complete")

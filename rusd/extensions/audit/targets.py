@@ -1,4 +1,4 @@
-"""Finds what a request acts on. A target is the encoded fields that name it, and gets one line.
+"""Returns one JSON fragment for each key that a request touches. Each becomes an audit line.
 
 Writes are parsed by the functions that parse them for the state machine. With any other parser, a
 crafted message could be applied as one thing and audited as another.

@@ -41,10 +41,10 @@ class Availability:
         self._now = context.environment.now
         self._context = context
         self._changed_at = self._now()
-        self.obstacle: Status | None = None
+        self.rejection_status: Status | None = None
         """Why some calls cannot be served now; None if all can."""
         self.on_change: list[Callable[[], None]] = []
-        """Callbacks that run when `obstacle` has changed."""
+        """Callbacks that run when `rejection_status` has changed."""
         self.on_watches_invalid: list[Callable[[Status], None]] = []
         """Callbacks that end all watch streams with the given status."""
         self._discontinuities = self._role.discontinuities
@@ -59,10 +59,12 @@ class Availability:
 
         As without a quorum, a member is not ready while its linearizable reads fail.
         """
-        obstacle = self.obstacle
+        rejection_status = self.rejection_status
         is_recent = self._now() - self._changed_at < _MAX_READY_WITH_OUTDATED_AUTH_S
-        if obstacle is not None and not (obstacle is errors.AUTH_OUTDATED and is_recent):
-            return obstacle.message
+        if rejection_status is not None and not (
+            rejection_status is errors.AUTH_OUTDATED and is_recent
+        ):
+            return rejection_status.message
         role = self._role
         source = self._monitor.latest
         is_superseded = role.is_standby and source and why_not_primary(role.state, source)
@@ -75,17 +77,17 @@ class Availability:
 
     def rejection(self, path: str) -> Status | None:
         """Returns why the method at `path` cannot be served now, or None if it can."""
-        obstacle = self.obstacle
-        if obstacle is None or path.startswith(_STATUS_METHODS):
+        rejection_status = self.rejection_status
+        if rejection_status is None or path.startswith(_STATUS_METHODS):
             return None
         if path.startswith(_ADMIN_METHODS):
             # Until the first copy there are no users. Anyone could add a member that gets the data
             # later, or make this member send its password to another URL.
-            return None if self._role.state.has_copy else obstacle
-        if obstacle is errors.STOPPED_FOLLOWING:
+            return None if self._role.state.has_copy else rejection_status
+        if rejection_status is errors.STOPPED_FOLLOWING:
             # The copy can still be inspected and saved, but a watch would silently miss events.
-            return obstacle if path == _WATCH_PATH else None
-        return obstacle
+            return rejection_status if path == _WATCH_PATH else None
+        return rejection_status
 
     @property
     def are_passwords_outdated(self) -> bool:
@@ -115,22 +117,26 @@ class Availability:
 
     def _update(self) -> None:
         role = self._role
-        before = self.obstacle
-        self.obstacle = None
+        before = self.rejection_status
+        self.rejection_status = None
         if not role.has_complete_copy:
-            self.obstacle = errors.NO_COPY
+            self.rejection_status = errors.NO_COPY
         elif role.state.phase == pb.STOPPED:
-            self.obstacle = errors.STOPPED_FOLLOWING
+            self.rejection_status = errors.STOPPED_FOLLOWING
         elif self._monitor.is_auth_outdated:
-            self.obstacle = errors.AUTH_OUTDATED
-        ending = None if self.obstacle in (before, errors.AUTH_OUTDATED) else self.obstacle
+            self.rejection_status = errors.AUTH_OUTDATED
+        ending = (
+            None
+            if self.rejection_status in (before, errors.AUTH_OUTDATED)
+            else self.rejection_status
+        )
         if role.discontinuities != self._discontinuities:
             self._discontinuities = role.discontinuities
             ending = errors.REVISION_JUMPED
         if ending is not None:
             for end_watches in self.on_watches_invalid:
                 end_watches(ending)
-        if self.obstacle is not before:
+        if self.rejection_status is not before:
             self._changed_at = self._now()
             for callback in self.on_change:
                 callback()

@@ -9,7 +9,7 @@ from itertools import islice
 from typing import Final
 
 from rusd.mvcc.store.disk_reader import MAX_FETCHED_BYTES, MAX_FETCHED_ROWS
-from rusd.mvcc.store.encoding import event_key
+from rusd.mvcc.store.encoding import REVISION_BYTES, event_key
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.mvcc.store.read_view import Row
 from rusd.mvcc.store.rows import KEY_META_BYTES, LARGE_KV_BYTES, size_in_meta
@@ -39,7 +39,7 @@ def load_values(keyspace: Keyspace, keys: list[bytes]) -> Steps[None]:
         if room_bytes < 0:
             break
         if disk.is_slow:
-            keys_by_row[meta[:12]] = key
+            keys_by_row[meta[:REVISION_BYTES]] = key
             fetched_bytes += size_in_meta(meta)
             if len(keys_by_row) == MAX_FETCHED_ROWS or fetched_bytes > MAX_FETCHED_BYTES:
                 yield from _fetch_values(keyspace, keys_by_row)
@@ -90,7 +90,7 @@ class RangeSlice(TimeSlice):
                 meta = state.index.get(key)
                 self._fetched_key = key
                 if meta is not None and size_in_meta(meta) >= _MIN_LARGE_BYTES:
-                    rows.append(meta[:12])
+                    rows.append(meta[:REVISION_BYTES])
                     size += size_in_meta(meta)
                     if size > MAX_FETCHED_BYTES:
                         break
@@ -115,7 +115,7 @@ class SelectionSlice(RangeSlice):
             for _, row in self._rows[position : position + MAX_FETCHED_ROWS]:
                 self._fetched_count = position = position + 1
                 if len(row) == KEY_META_BYTES:
-                    events.append(row[:12])
+                    events.append(row[:REVISION_BYTES])
                     size += size_in_meta(row)
                     if size > MAX_FETCHED_BYTES:
                         break

@@ -11,7 +11,13 @@ from itertools import islice
 from typing import Final
 
 from rusd.mvcc.store.backend import new_batch
-from rusd.mvcc.store.encoding import DELETE_EVENT_TAG, NO_REVISION, REVISION_STRUCT, event_key
+from rusd.mvcc.store.encoding import (
+    DELETE_EVENT_TAG,
+    NO_REVISION,
+    REVISION_BYTES,
+    REVISION_STRUCT,
+    event_key,
+)
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.mvcc.store.rows import DELETED, OVERWRITTEN, history_row
 from rusd.mvcc.store.tombstone_blocks import scan_events
@@ -60,13 +66,14 @@ def compact_physically(
         keyspace.counters.compacted_events += len(events)
         batch = new_batch()
         for revision, value in events:
-            replaced = value[:12]
-            is_delete = value[12] == DELETE_EVENT_TAG
+            replaced = value[:REVISION_BYTES]
+            is_delete = value[REVISION_BYTES] == DELETE_EVENT_TAG
             if replaced != NO_REVISION:
                 section = DELETED if is_delete else OVERWRITTEN
                 batch.delete(replaced, backend.events_family)
                 batch.delete(
-                    history_row(section, event_key(value[12:]), revision), backend.history_family
+                    history_row(section, event_key(value[REVISION_BYTES:]), revision),
+                    backend.history_family,
                 )
             if is_delete and revision < last:
                 batch.delete(revision, backend.events_family)

@@ -10,6 +10,7 @@ from rusd.mvcc.store.backend import Backend, get, scan
 from rusd.mvcc.store.encoding import (
     DELETE_EVENT_TAG,
     NO_REVISION,
+    REVISION_BYTES,
     REVISION_STRUCT,
     event_key,
     u64_at,
@@ -64,9 +65,9 @@ def are_events_linked(backend: Backend) -> bool:
     metadata = read_store_metadata(backend.state)
     balance = 0
     for position, row in _scan_committed_events(backend):
-        if row[12] != DELETE_EVENT_TAG:
+        if row[REVISION_BYTES] != DELETE_EVENT_TAG:
             balance ^= hash(position)
-        replaced = row[:12]
+        replaced = row[:REVISION_BYTES]
         if replaced != NO_REVISION:
             revision = u64_at(position, 0)
             if revision > metadata.compacted_revision or (
@@ -74,7 +75,7 @@ def are_events_linked(backend: Backend) -> bool:
             ):
                 balance ^= hash(replaced)
     for _, meta in scan(backend.latest, b"", None):
-        balance ^= hash(meta[:12])
+        balance ^= hash(meta[:REVISION_BYTES])
     return not balance
 
 
@@ -84,14 +85,14 @@ def mismatched_keys(backend: Backend) -> Iterator[tuple[bytes, bytes, bytes]]:
     """
     newest: dict[bytes, bytes] = {}
     for position, row in _scan_committed_events(backend):
-        if row[12] == DELETE_EVENT_TAG:
-            newest.pop(event_key(row[12:]), None)
+        if row[REVISION_BYTES] == DELETE_EVENT_TAG:
+            newest.pop(event_key(row[REVISION_BYTES:]), None)
         else:
-            newest[event_key(row[12:])] = position
+            newest[event_key(row[REVISION_BYTES:])] = position
     for key, meta in scan(backend.latest, b"", None):
         position = newest.pop(key, NO_REVISION)
-        if position != meta[:12]:
-            yield key, meta[:12], position
+        if position != meta[:REVISION_BYTES]:
+            yield key, meta[:REVISION_BYTES], position
     for key, position in newest.items():
         yield key, NO_REVISION, position
 

@@ -13,7 +13,8 @@ from typing import Final
 REVISION_STRUCT: Final = struct.Struct(">QI")
 """A packed revision: main revision (8 bytes) and sub-revision (4 bytes)."""
 
-NO_REVISION: Final = bytes(12)
+REVISION_BYTES: Final = 12
+NO_REVISION: Final = bytes(REVISION_BYTES)
 """An all-zero (main, sub) revision that means "no previous version"."""
 
 U64: Final = struct.Struct(">Q")

@@ -9,7 +9,13 @@ from typing import Final
 from rocksdict import Snapshot
 
 from rusd.mvcc.store.backend import Backend, require_from_snapshot, scan
-from rusd.mvcc.store.encoding import DELETE_EVENT_TAG, REVISION_STRUCT, encode_field, event_key
+from rusd.mvcc.store.encoding import (
+    DELETE_EVENT_TAG,
+    REVISION_BYTES,
+    REVISION_STRUCT,
+    encode_field,
+    event_key,
+)
 from rusd.mvcc.store.tombstone_blocks import BlockHandle, expand_blocks, scan_events
 
 _PUT_EVENT_TAG: Final = 0x12
@@ -47,7 +53,7 @@ def read_key_bucket(backend: Backend, last: int) -> Iterator[tuple[bytes, bytes]
 def _to_bucket_items(rows: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
     # A backup reads every row twice, and each further layer of iterators costs a row 0.05 us.
     for revision, value in rows:
-        if value[12] == _PUT_EVENT_TAG:
+        if value[REVISION_BYTES] == _PUT_EVENT_TAG:
             yield record_key(revision, is_tombstone=False), _kv_of_put(value)
         else:
             for row in expand_blocks([(revision, value)], b""):
@@ -80,13 +86,13 @@ def _scan_revisions(backend: Backend, first: int, last: int) -> Iterator[tuple[b
 
 def _to_event(row: tuple[bytes, bytes]) -> LinkedEvent:
     revision, value = row
-    return revision, value[:12], value[12:]
+    return revision, value[:REVISION_BYTES], value[REVISION_BYTES:]
 
 
 def _to_record(row: tuple[bytes, bytes]) -> Record:
     revision, value = row
-    if value[12] == DELETE_EVENT_TAG:
-        return revision, True, encode_tombstone(event_key(value[12:]))
+    if value[REVISION_BYTES] == DELETE_EVENT_TAG:
+        return revision, True, encode_tombstone(event_key(value[REVISION_BYTES:]))
     return revision, False, _kv_of_put(value)
 
 

@@ -20,6 +20,7 @@ from rusd.mvcc.store.backend import Cursor, require_from_snapshot
 from rusd.mvcc.store.encoding import (
     DELETE_EVENT_TAG,
     NO_REVISION,
+    REVISION_BYTES,
     REVISION_STRUCT,
     U64,
     event_key,
@@ -240,9 +241,9 @@ def _count_by_later_events(
     first = REVISION_STRUCT.pack(revision + 1, 0)
     last = REVISION_STRUCT.pack(keyspace.revision + 1, 0)
     for _, value in tombstone_blocks.scan_events(keyspace.backend.events, first, last):
-        is_delete = value[12] == DELETE_EVENT_TAG
+        is_delete = value[REVISION_BYTES] == DELETE_EVENT_TAG
         if is_delete != value.startswith(NO_REVISION):  # else no key appeared or disappeared
-            key = event_key(value[12:])
+            key = event_key(value[REVISION_BYTES:])
             if start <= key and (end is None or key < end):
                 count += 1 if is_delete else -1
                 first_key = key if first_key is None or key < first_key else first_key

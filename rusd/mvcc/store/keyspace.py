@@ -27,6 +27,7 @@ from rusd.mvcc.store.consistency import totals_mismatch
 from rusd.mvcc.store.disk_reader import DiskReader
 from rusd.mvcc.store.encoding import (
     NO_REVISION,
+    REVISION_BYTES,
     REVISION_STRUCT,
     U64,
     delete_event,
@@ -116,8 +117,8 @@ class StoredChanges:
             REVISION_STRUCT.pack(self._revision + 1, 0),
         )
         for _, value in tombstone_blocks.scan_events(self._backend.events, *bounds):
-            event = value[12:]
-            yield event_key(event), event, value[:12]
+            event = value[REVISION_BYTES:]
+            yield event_key(event), event, value[:REVISION_BYTES]
 
 
 class LeaseIndex(Protocol):
@@ -523,7 +524,7 @@ class Keyspace:
         state.pending.put(history_row(section, key, event_row), meta, state.backend.history_family)
         if not meta.endswith(NO_LEASE):
             self.leases.detach(KEY_META_STRUCT.unpack(meta)[4], key)
-        return meta[:12]
+        return meta[:REVISION_BYTES]
 
     def stage_delete(self, keys: set[bytes] | list[bytes]) -> Steps[BulkDelete]:
         """Incrementally prepares a `bulk_delete` as the first change of the next revision.

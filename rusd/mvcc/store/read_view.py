@@ -10,7 +10,14 @@ from rocksdict import Snapshot
 
 from rusd.mvcc.store.backend import Cursor, scan, scan_values
 from rusd.mvcc.store.disk_reader import DiskReader
-from rusd.mvcc.store.encoding import encode_kv, signed_varint, u64_at, varint, varint_at
+from rusd.mvcc.store.encoding import (
+    REVISION_BYTES,
+    encode_kv,
+    signed_varint,
+    u64_at,
+    varint,
+    varint_at,
+)
 from rusd.mvcc.store.errors import CorruptBackendError
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.mvcc.store.rows import KEY_META_BYTES, KEY_META_STRUCT, LARGE_KV_BYTES, NO_LEASE
@@ -193,7 +200,7 @@ def _resolve_large_kvs(
         if len(value) > KEY_META_BYTES:
             yield value[KEY_META_BYTES:]
         else:
-            yield disk.require(events, value[:12])[12:]
+            yield disk.require(events, value[:REVISION_BYTES])[REVISION_BYTES:]
 
 
 def keys_only_kv(key: bytes, value: bytes) -> bytes:
@@ -239,7 +246,7 @@ def load_from_snapshot(keyspace: Keyspace, events: Snapshot, key: bytes, row: by
     state = keyspace.state
     if state.is_cached(key) and state.index.get(key) == row:
         return cast(bytes, state.get_cached(key))
-    return keyspace.disk.require(events, row[:12])[12:]
+    return keyspace.disk.require(events, row[:REVISION_BYTES])[REVISION_BYTES:]
 
 
 def _fill_keys_only_cache(

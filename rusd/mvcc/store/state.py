@@ -13,7 +13,7 @@ from rocksdict import ColumnFamily
 from rusd.mvcc.store import tombstone_blocks
 from rusd.mvcc.store.backend import Backend, get, new_batch, scan
 from rusd.mvcc.store.disk_reader import DiskReader
-from rusd.mvcc.store.encoding import varint
+from rusd.mvcc.store.encoding import REVISION_BYTES, varint
 from rusd.mvcc.store.errors import CorruptBackendError
 from rusd.mvcc.store.key_index import KeyIndex, total_key_cost
 from rusd.mvcc.store.metadata import (
@@ -233,8 +233,8 @@ class KeyspaceState:
         encoded_kv = self.get_cached(key)
         if encoded_kv is None and (meta := self.index.get(key)) is not None:
             # Also for small values: unlike those of `latest`, this table's files rarely overlap.
-            event = self.disk.get(self.backend.events, meta[:12])
-            encoded_kv = self._read_copy(key, meta) if event is None else event[12:]
+            event = self.disk.get(self.backend.events, meta[:REVISION_BYTES])
+            encoded_kv = self._read_copy(key, meta) if event is None else event[REVISION_BYTES:]
             self._cache_kv(key, encoded_kv)
         return encoded_kv
 
@@ -251,7 +251,9 @@ class KeyspaceState:
         """Reads a small KeyValue whose event is lost, as while a salvage replays the WAL."""
         encoded_kv = (get(self.backend.latest, key) or b"")[KEY_META_BYTES:]
         if not encoded_kv:
-            raise CorruptBackendError(f"the events table lacks {key!r} at {meta[:12].hex()}")
+            raise CorruptBackendError(
+                f"the events table lacks {key!r} at {meta[:REVISION_BYTES].hex()}"
+            )
         return encoded_kv
 
     def is_cached(self, key: bytes) -> bool:
@@ -262,7 +264,7 @@ class KeyspaceState:
         """Caches `event`, read earlier from the events table's `row`, unless `key` has changed."""
         meta = self.index.get(key)
         if meta is not None and meta.startswith(row):
-            self._cache_kv(key, event[12:])
+            self._cache_kv(key, event[REVISION_BYTES:])
 
     def live_keys(self, start: bytes, end: bytes | None) -> Iterator[bytes]:
         """Iterates over the live keys in [start, end) in order. An `end` of None is unbounded."""

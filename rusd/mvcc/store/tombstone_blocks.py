@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 from rocksdict import Rdict, WriteBatch
 
 from rusd.mvcc.store.backend import Backend, scan, scan_prefix
-from rusd.mvcc.store.encoding import NO_REVISION, REVISION_STRUCT, delete_event
+from rusd.mvcc.store.encoding import NO_REVISION, REVISION_BYTES, REVISION_STRUCT, delete_event
 from rusd.mvcc.store.rows import KEY_META_BYTES
 
 _BLOCK_MARKER: Final = NO_REVISION + b"\0"
@@ -127,7 +127,7 @@ def expand_blocks(
     A block's events whose row key is below `start` are skipped.
     """
     for each in stored_rows:
-        if each[1][12]:
+        if each[1][REVISION_BYTES]:
             yield each
             continue
         row, value = each
@@ -137,5 +137,5 @@ def expand_blocks(
         for key, at in zip(keys, range(0, len(metas), KEY_META_BYTES), strict=True):
             event_row = REVISION_STRUCT.pack(main, sub)
             if event_row >= start:
-                yield event_row, metas[at : at + 12] + delete_event(key, main)
+                yield event_row, metas[at : at + REVISION_BYTES] + delete_event(key, main)
             sub += 1

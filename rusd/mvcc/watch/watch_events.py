@@ -13,6 +13,7 @@ from rusd.mvcc.store.disk_reader import MAX_FETCHED_BYTES, MAX_FETCHED_ROWS
 from rusd.mvcc.store.encoding import (
     DELETE_EVENT_TAG,
     NO_REVISION,
+    REVISION_BYTES,
     REVISION_STRUCT,
     U64,
     event_key,
@@ -443,9 +444,9 @@ class EventHistory:
                     last = newest_revision(transactions)
                     break
                 transactions.append((revision, []))
-            event = value[12:]
+            event = value[REVISION_BYTES:]
             _, changes = transactions[-1]
-            changes.append((event_key(event), event, value[:12]))
+            changes.append((event_key(event), event, value[:REVISION_BYTES]))
             size += len(event) + CHANGE_OVERHEAD_BYTES
             if not number % _CHANGES_PER_STEP or time_slice.is_over():
                 yield from time_slice.pause()
@@ -465,7 +466,7 @@ def _with_prev_kv(keyspace: Keyspace, event: bytes, replaced: bytes, revision: i
         if replaced[:8] != own_revision:
             return event + b"\x1a" + row[13:]
         # Nested transactions may put a key and delete it again: go back past both changes.
-        replaced = row[:12]
+        replaced = row[:REVISION_BYTES]
     return event
 
 

@@ -29,6 +29,7 @@ that rusd implements are alpha.
 
 
 def member_families(
+    *,
     proposer: Proposer,
     entry_applier: EntryApplier,
     replica: Replica,

@@ -52,18 +52,18 @@ class HealthObserver:
         self.service = service
         self.get = partial(get_health, member)
         families = member_families(
-            member.proposer,
-            member.consensus.entry_applier,
-            member.replica,
-            member.applier,
-            member.membership,
-            member.alarms,
-            member.storage.feature_level,
-            member.consensus.read_index,
-            member.consensus.membership_changer,
-            member.jobs.remediation_log,
-            0,
-            (),
+            proposer=member.proposer,
+            entry_applier=member.consensus.entry_applier,
+            replica=member.replica,
+            applier=member.applier,
+            membership=member.membership,
+            alarms=member.alarms,
+            level=member.storage.feature_level,
+            reads=member.consensus.read_index,
+            membership_changer=member.consensus.membership_changer,
+            remediation_log=member.jobs.remediation_log,
+            quota=0,
+            features=(),
         )
         (self.gauge,) = [each for each in families if each.name == "rusd_log_waits_for_disk_space"]
 

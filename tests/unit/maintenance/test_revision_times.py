@@ -205,7 +205,7 @@ class Timeline:
             error_s = rng.choice((-1, 1)) * rng.choice((0.4, 3, 6, 30, 600))
             is_corrected = member.clock_error_s and rng.random() < 0.8
             member.clock_error_s = 0 if is_corrected else error_s
-        if fault == "suspend":  # the monotonic clock stands still
+        if fault == "suspend":  # the monotonic clock does not advance
             member.booted_at += seconds
         elif fault == "reboot":
             member.booted_at = member.clock.now - rng.random() / 2

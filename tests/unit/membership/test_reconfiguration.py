@@ -73,13 +73,13 @@ class ChangerHarness:
         self.change_lock = asyncio.Lock()
         self.handlers: dict[int, Callable[[int, bytes], Awaitable[bytes]]] = {}
         self.reconfiguration = MembershipChanger(
-            cast(Proposer, SimpleNamespace(propose_member_change=self._change)),
-            cast(Replica, self.replica),
-            self.membership,
-            cast(PeerTransport, self),
-            timeout,
-            strict,
-            max_learners,
+            proposer=cast(Proposer, SimpleNamespace(propose_member_change=self._change)),
+            replica=cast(Replica, self.replica),
+            membership=self.membership,
+            peers=cast(PeerTransport, self),
+            timeout=timeout,
+            strict=strict,
+            max_learners=max_learners,
         )
 
     def _progress(self) -> dict[int, Any]:

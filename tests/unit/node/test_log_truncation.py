@@ -52,7 +52,7 @@ class TruncatedMember:
             self.member.put(caller, tag, value=b"v" * size)
             put_revision(await caller.wait_response(tag))
             # The followers may commit without this WAL, but only durable entries are discarded.
-            if self.member.replica.is_writing:
+            if self.member.replica.is_wal_writing:
                 durable = asyncio.Event()
                 self.member.replica.submit_wal_job(lambda _: None, durable.set)
                 await asyncio.wait_for(durable.wait(), WAIT_TIMEOUT_S)

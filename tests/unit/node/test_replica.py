@@ -70,7 +70,7 @@ async def test_write_is_acknowledged_only_after_quorum_fsync(trio: Trio) -> None
     trio[1].put(caller, 1, b"quorum")
     for follower in (trio[2], trio[3]):
         await until(follower.disk.waiting.is_set, "the follower writes")
-    await until(lambda: not trio[1].replica.is_writing, "the leader has fsynced")
+    await until(lambda: not trio[1].replica.is_wal_writing, "the leader has fsynced")
     # This round trip follows any premature acknowledgement on the same connections.
     assert await trio[1].read() is None
     assert not caller.responses
@@ -123,7 +123,7 @@ async def test_new_leader_serves_only_after_commit_in_its_term(trio: Trio) -> No
     await until(lambda: trio[2].replica.is_leader, "2 is elected")
     read = asyncio.ensure_future(trio[2].read())
     await until(
-        lambda: trio[2].consensus.read_index.pending_count and not trio[2].replica.is_writing,
+        lambda: trio[2].consensus.read_index.pending_count and not trio[2].replica.is_wal_writing,
         "2 has fsynced",
     )
     assert not trio[2].replica.is_ready_leader
@@ -182,7 +182,7 @@ async def test_sole_member_serves_reads_and_renewals_during_a_disk_stall(tmp_pat
         disk.block()
         caller = ResponseRecorder()
         member.put(caller, 1)
-        await until(lambda: member.replica.is_writing, "the put waits for the disk")
+        await until(lambda: member.replica.is_wal_writing, "the put waits for the disk")
         assert (await member.request(rpc.RangeRequest(key=b"k"))).header.revision == 1
         assert await member.renew(1) == 100
         disk.unblock()

@@ -38,7 +38,7 @@ async def test_write_stall_delays_only_writes(tmp_path: Path) -> None:
         caller = ResponseRecorder()
         with write_stall(member):
             member.put(caller, 1)
-            await until(lambda: member.replica.is_write_stalled, "the put is committed")
+            await until(lambda: member.replica.is_backend_stalled, "the put is committed")
             member.submit(RequestKind.LEASE_GRANT, rpc.LeaseGrantRequest(ID=8, TTL=10), caller, 2)
             await until(lambda: member.replica.write_stall_s > 0.1, "the stall continues")
             assert await member.renew(7) == 10
@@ -62,7 +62,7 @@ async def test_write_stall_pauses_a_large_entry(tmp_path: Path, earlier_steps: i
         member.applier.handlers[RequestKind.DELETE_RANGE] = delete_slowly
         with ExitStack() as stall:
             deletion = asyncio.ensure_future(member.request(rpc.DeleteRangeRequest(key=b"k")))
-            await until(lambda: member.replica.is_write_stalled, "the entry pauses")
+            await until(lambda: member.replica.is_backend_stalled, "the entry pauses")
         assert isinstance(await deletion, rpc.DeleteRangeResponse)
 
 

@@ -84,8 +84,17 @@ async def test_space_quota_raises_cleared_alarm_again_on_next_put(
         size = 100
 
         def quota_of(most: int) -> SpaceQuotaMonitor:
-            parts = member.proposer, member.replica, member.keyspace, member.alarms
-            return SpaceQuotaMonitor(*parts, lambda: size, most, lambda: 0, 1, member.log)
+            return SpaceQuotaMonitor(
+                proposer=member.proposer,
+                replica=member.replica,
+                keyspace=member.keyspace,
+                alarms=member.alarms,
+                db_size=lambda: size,
+                quota_bytes=most,
+                memory_used=lambda: 0,
+                max_memory_bytes=1,
+                log=member.log,
+            )
 
         assert [quota_of(most).quota_bytes for most in (-1, 0)] == [sys.maxsize, 2 << 30]
         member.consensus.entry_applier.after_entry.unsubscribe(

@@ -36,13 +36,19 @@ async def test_journal_orders_lease_changes_among_revisions(tmp_path: Path) -> N
         await member.request(PutRequest(key=b"k", lease=7))
         await member.request(LeaseRevokeRequest(ID=7))
         rows = [
-            (
-                row.entry - start,
-                row.revision if isinstance(row, JournalMark) else -row.next_revision,
-            )
+            f"{row.entry - start}: mark {row.revision}"
+            if isinstance(row, JournalMark)
+            else f"{row.entry - start}: change before {row.next_revision}"
             for row in journal_rows(member)
         ]
-        assert rows == [(0, 2), (1, -3), (1, 2), (2, 3), (3, -4), (3, 4)]
+        assert rows == [
+            "0: mark 2",
+            "1: change before 3",
+            "1: mark 2",
+            "2: mark 3",
+            "3: change before 4",
+            "3: mark 4",
+        ]
 
 
 async def test_replay_after_a_crash_gives_the_same_journal(tmp_path: Path) -> None:
