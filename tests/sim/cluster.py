@@ -190,7 +190,7 @@ REQUIRED_EVENTS: Final = (
     *(event for kind, _, _, effect in _FAULT_KINDS for event in (kind, effect)),
     *("interrupted installations", "lasting gray failures", "lasting slowness"),
     *("slow reads", "slow prefetches", "slow backups", "slow snapshot openings"),
-    *("snapshots", "WAL reads"),
+    *("snapshots", "WAL reads", "verdicts of failing members"),
 )
 
 
@@ -205,7 +205,8 @@ def draw_schedule(rng: Random) -> Schedule:
             faults += [kind] * rng.randint(1, max_weight)
     if "kill while writing" in faults:
         faults.append("kill while installing")
-    seconds = rng.choice((10.0, 20.0, 40.0))
+    has_long_faults = rng.random() < 0.15
+    seconds = 60.0 if has_long_faults else rng.choice((10.0, 20.0, 40.0))
     writers = rng.randint(1, 6)
     return Schedule(
         seconds=seconds,
@@ -239,7 +240,7 @@ def draw_schedule(rng: Random) -> Schedule:
         read_s=rng.choice((0.0, 0.0, 0.0, 0.002)),
         has_lasting_slowness=rng.random() < 0.2,
         compaction_rate=rng.choice((0.0, 0.0, 0.1, 0.5)),
-        has_long_faults=seconds == 40 and rng.random() < 0.4,
+        has_long_faults=has_long_faults,
     )
 
 
