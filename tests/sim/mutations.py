@@ -27,7 +27,7 @@ from rusd.node.snapshot.staging import StagingDir
 from rusd.node.wal_writer import WalWriter
 from rusd.raft.core import RaftCore
 from rusd.raft.leader import Leader
-from rusd.server.member import Member
+from rusd.server.member import _open_storage
 from rusd.statemachine.lessor import Lessor
 from tests.sim.cluster import REQUIRED_EVENTS, SimulatedCluster
 from tests.sim.runner import FunctionMutation, Simulation
@@ -198,7 +198,7 @@ MUTATIONS: Final[dict[str, FunctionMutation]] = {
         "member-replaced-during-upgrade",
     ),
     "measure-leases-by-the-time-of-day": FunctionMutation(
-        Member.open, "Lessor(environment.lease_clock)", "Lessor(environment.time)", "clock-jumps"
+        _open_storage, "Lessor(environment.lease_clock)", "Lessor(environment.time)", "clock-jumps"
     ),
     "raise-no-alarm-when-the-space-quota-is-used-up": FunctionMutation(
         SpaceQuotaMonitor._raise_alarm,

@@ -9,6 +9,7 @@ import pytest
 
 from rusd.membership.local import inspect_data_dir, restart_request_for
 from rusd.membership.startup import StartupProcedure
+from rusd.node.environment import Environment
 from rusd.node.errors import BootstrapError, CorruptDataDirError
 from rusd.node.recovery import recover
 from rusd.pb.rpc_pb2 import MemberAddRequest, PutRequest
@@ -41,9 +42,11 @@ async def test_failed_open_closes_all_files(
 
     for step in OPEN_STEPS:
         with monkeypatch.context() as patched:
-            patched.setattr(f"rusd.server.member.{step.__name__}", fail)
+            environment = Environment(open_engine=fail if step is Engine else Engine)
+            if step is not Engine:
+                patched.setattr(f"rusd.server.member.{step.__name__}", fail)
             with pytest.raises(OSError, match="a fault of the test"):
-                async with running(tmp_path):
+                async with running(tmp_path, environment=environment):
                     pass
         gc.collect()
         assert open_files(tmp_path) == set(), step

@@ -27,16 +27,20 @@ def engine(tmp_path: Path) -> Iterator[Engine]:
     batch = new_batch()
     batch.put(CLUSTER_ROW, bytes(16))
     batch.put(b"revision", (99).to_bytes(8, "big"))
+    replaced = bytes(12)
     for number in range(40):
         value = Random(number).randbytes(20) * 40
-        batch.put(b"key%03d" % number, value, tables.latest_family)
-        event = bytes(12) + b"\x12\x01" + value
-        batch.put((number + 2).to_bytes(8, "big") + bytes(4), event, tables.events_family)
+        position = (number + 2).to_bytes(8, "big") + bytes(4)
+        batch.put(b"key%03d" % number, position + value, tables.latest_family)
+        batch.put(position, replaced + b"\x12\x01" + value, tables.events_family)
+        replaced = position if number else replaced  # a backup checks that no event is orphaned
     tables.write(batch)
     engine.compact()
     batch = new_batch()
     batch.delete_range(b"key001", b"key039", tables.latest_family)
-    batch.put((100).to_bytes(8, "big") + bytes(4), event, tables.events_family)
+    position = (100).to_bytes(8, "big") + bytes(4)
+    batch.put(b"key039", position + value, tables.latest_family)
+    batch.put(position, replaced + b"\x12\x01" + value, tables.events_family)
     batch.put(b"key", b"old", tables.history_family)
     batch.put(b"revision", (100).to_bytes(8, "big"))
     tables.write(batch)
