@@ -53,9 +53,9 @@ slow: $(READY)  ## run `make lint` and the slow tests
 # Tracing slows the members, so a test may time out. The report is printed even then.
 coverage: export COVERAGE_FILE := $(abspath $(VENV))/coverage/data
 # PYTEST_ARGS: these tests.
-coverage: $(READY)  ## report the quick tests' branch coverage
+coverage: $(READY)  ## report the quick and medium tests' branch coverage
 	rm -rf $(VENV)/coverage && mkdir $(VENV)/coverage
-	$(BIN)/coverage run -m pytest $(PYTEST_ARGS); status=$$?; \
+	$(BIN)/coverage run -m pytest $(or $(PYTEST_ARGS),-m 'not (slow or soak)'); status=$$?; \
 		$(BIN)/python -m tests.support.branch_coverage && exit $$status
 
 # It needs root and debootstrap. ONLY=trixie: one release.

@@ -1,6 +1,6 @@
 """Test selection, and the options and fixtures of the tests that run whole servers.
 
-A plain `pytest` runs the tests of `make test`. Paths on the command line also select their slow
+A plain `pytest` runs the tests of `make test`. Paths on the command line also select their other
 tests, and `-m` overrides both. Directories run in parallel, and single files in this process.
 """
 
@@ -23,7 +23,8 @@ from tests.support.requirements import QUICK_RUN_VARIABLE, forbid_in_quick_run, 
 
 _TESTS: Final = Path(__file__).parent
 _QUICK_DIRECTORIES: Final = (_TESTS / "unit", _TESTS / "sim")
-_QUICK_MARKERS: Final = "not (slow or soak)"
+_MEDIUM_DIRECTORIES: Final = (_TESTS / "sim", _TESTS / "unit/extensions/archive")
+_QUICK_MARKERS: Final = "not (medium or slow or soak)"
 """The default of `-m`, from pyproject.toml."""
 _FETCHING_FIXTURES: Final = {"etcd_programs", "etcd37_command", "helm"}
 _NO_EXTENSIONS: Final = "the extensions have been deleted"
@@ -66,18 +67,22 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     """Selects the markers, unless the command line does, and raises the limit on open files."""
     raise_limit()  # the usual 1024 are too few for the members that run in this process
-    if config.option.markexpr == _QUICK_MARKERS:
-        if config.option.file_or_dir:
-            config.option.markexpr = "not soak"
-        else:
-            os.environ[QUICK_RUN_VARIABLE] = "1"
+    if config.option.markexpr == _QUICK_MARKERS and config.option.file_or_dir:
+        config.option.markexpr = "not soak"
+    if _needs_only_pypi(config):
+        os.environ[QUICK_RUN_VARIABLE] = "1"
+
+
+def _needs_only_pypi(config: pytest.Config) -> bool:
+    """Returns whether only quick or medium tests are selected."""
+    return bool(config.option.markexpr.endswith((_QUICK_MARKERS, "not (slow or soak)")))
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Keeps `make test` from importing modules without quick tests, whose packages it lacks."""
     if not EXTENSIONS and collection_path.name in ("extensions", "standby", "console"):
         return True
-    if config.option.markexpr != _QUICK_MARKERS or _is_in_quick_directory(collection_path):
+    if not _needs_only_pypi(config) or _is_in_quick_directory(collection_path):
         return None
     files = collection_path.rglob("test_*.py") if collection_path.is_dir() else [collection_path]
     return None if any(b"mark.quick" in file.read_bytes() for file in files) else True
@@ -100,9 +105,12 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     """Marks tests of real processes as slow unless they are marked `quick`, and all tests that
     need etcd or helm. A test that gets those with `getfixturevalue` must carry the marker itself.
     """
-    is_quick = item.get_closest_marker("quick") or _is_in_quick_directory(item.path)
+    is_marked_quick = item.get_closest_marker("quick")
+    is_quick = is_marked_quick or _is_in_quick_directory(item.path)
     if not is_quick or _FETCHING_FIXTURES.intersection(getattr(item, "fixturenames", ())):
         item.add_marker("slow")
+    elif any(map(item.path.is_relative_to, _MEDIUM_DIRECTORIES)) and not is_marked_quick:
+        item.add_marker("medium")
     if not EXTENSIONS and item.get_closest_marker("extensions"):
         item.add_marker(pytest.mark.skip(_NO_EXTENSIONS))
 

@@ -10,6 +10,8 @@ from tests.sim.marks import plants_bug
 from tests.sim.runner import find_violation
 from tests.sim.scripts import catalog
 
+pytestmark = pytest.mark.quick
+
 _MAX_CORE_SEEDS = 3000
 
 
@@ -21,6 +23,13 @@ def test_every_member_mutation_has_a_script() -> None:
 @plants_bug
 def test_core_mutation_matches_the_source(mutation: str) -> None:
     with core_mutations.SIMULATION.mutated(mutation):
+        pass
+
+
+@pytest.mark.parametrize("mutation", catalog.SIMULATION.mutations)
+@plants_bug
+def test_member_mutation_matches_the_source(mutation: str) -> None:
+    with catalog.SIMULATION.mutated(mutation):
         pass
 
 

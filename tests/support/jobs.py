@@ -104,6 +104,10 @@ _KUBERNETES_NODE: Final = (
 
 SLOW: Final = {
     "lint": Job("make lint", build=Build.NONE),
+    "medium": Job(
+        "${MEDIUM_VENV:-$VENV}/bin/pytest -m 'medium and not (slow or soak)'",
+        build=Build.INTERPRETED,
+    ),
     "tests": Job("python -m pytest -m 'slow and not soak'"),
     "compiled": Job("tests/support/test-compiled $VENV/tested", ("cc",), build=Build.OWN),
     "macos": Job(f"{_MACOS} pytest tests/unit", build=Build.INTERPRETED),

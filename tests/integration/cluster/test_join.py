@@ -17,6 +17,7 @@ from tests.support.members import Member, free_ports, running_cluster, rusd_comm
 
 
 @pytest.mark.quick
+@pytest.mark.medium
 def test_members_join_and_rejoin_after_data_loss_with_the_same_command(tmp_path: Path) -> None:
     certificates = Certificates.generate(tmp_path)
 

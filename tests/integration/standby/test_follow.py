@@ -39,6 +39,7 @@ from tests.support.standby.harness import (
 pytestmark = pytest.mark.quick
 
 
+@pytest.mark.medium
 def test_standby_has_the_sources_history_leases_and_compactions(lab: Lab, source: Member) -> None:
     write_sample(source, "old/")
     call(source, rpc.CompactionRequest(revision=6))  # that of a delete
@@ -82,6 +83,7 @@ def test_large_deletes_keep_their_single_revision(lab: Lab, etcd: Member) -> Non
     assert call(standby, pb.StatusRequest()).state.verification.covers_history
 
 
+@pytest.mark.medium
 def test_standby_reseeds_after_a_compaction_and_keeps_the_old_copy(
     lab: Lab, source: Member
 ) -> None:
@@ -226,6 +228,7 @@ def test_standby_stops_when_etcd_was_restored(lab: Lab, etcd: Member, change: st
     assert keys_at(standby) == copy
 
 
+@pytest.mark.medium
 def test_standby_stops_when_rusd_was_restored_to_the_same_data(lab: Lab) -> None:
     source = lab.member(rusd_command()).start()
     put(source, "a")

@@ -92,6 +92,7 @@ def _refusal_when_available(member: Member, request: rpc.PutRequest, user: str) 
     return errors[-1]
 
 
+@pytest.mark.medium
 def test_forwarding_enforces_the_callers_current_permissions(lab: Lab, source: Member) -> None:
     standby = lab.standby(source, FORWARD, *lab.root_credentials())
     secret = grant(standby)

@@ -89,6 +89,7 @@ def test_command_moves_from_etcd_under_writes(lab: Lab, etcd: Member) -> None:
     assert sorted(lease_ttls(standby).values()) == [700, 800]
 
 
+@pytest.mark.medium
 def test_roles_reverse_between_rusd_clusters(lab: Lab) -> None:
     first = lab.member(rusd_command()).start()
     write_sample(first)

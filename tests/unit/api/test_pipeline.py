@@ -191,6 +191,7 @@ class Lab:
 
 
 @pytest.mark.parametrize("event", ["served", "revoked", "cancelled", "disconnected"])
+@pytest.mark.medium
 async def test_every_rpc_that_waits_is_treated_alike(tmp_path: Path, event: str) -> None:
     log = CapturedLog(tmp_path / "log")
     flag = "--warning-unary-request-duration=1us"

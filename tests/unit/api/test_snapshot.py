@@ -131,6 +131,7 @@ async def test_snapshot_stops_when_client_disconnects(tmp_path: Path) -> None:
             assert stream.final_statuses == []
 
 
+@pytest.mark.medium
 async def test_shutdown_ends_snapshot_call(tmp_path: Path) -> None:
     """The status makes the client try another member."""
     stream = RecordedStream()

@@ -82,6 +82,7 @@ async def _cluster_with_lagging_member(
 
 @pytest.mark.parametrize("auth_applied", [True, False])
 @pytest.mark.parametrize("jwt", [False, True], ids=["simple", "jwt"])
+@pytest.mark.medium
 async def test_stream_waits_until_its_token_is_applied(
     tmp_path: Path, jwt: bool, auth_applied: bool
 ) -> None:

@@ -53,6 +53,7 @@ def hs256(directory: Path, clock: OffsetClock | None = None, **options: str) -> 
 @pytest.mark.parametrize(
     "method", [method for method in SIGN_METHODS if not method.startswith("HS")]
 )
+@pytest.mark.medium
 def test_jwt_verifies_only_with_matching_public_key(method: str, tmp_path: Path) -> None:
     key = private_key(KEY_TYPES[method])
     public = write_public(tmp_path, key)

@@ -179,6 +179,7 @@ def store_contents(store: AuthStore) -> object:
 
 
 @given(st.lists(_CHANGES, max_size=30))
+@pytest.mark.medium
 def test_auth_store_round_trips_through_backend(changes: list[tuple[object, ...]]) -> None:
     store = AuthStore()
     with fresh_directory() as directory:

@@ -118,6 +118,7 @@ async def test_backup_fails_if_worker_exits_early(
             backup.read(7)
 
 
+@pytest.mark.medium
 async def test_producer_limits_open_and_waiting_backups(tmp_path: Path) -> None:
     """A request is rejected when the queue is full. Closing a backup admits the next request."""
     async with member_with_producer(tmp_path) as (_, backups):

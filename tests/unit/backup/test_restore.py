@@ -34,6 +34,7 @@ from tests.support.node.snapshot.transferring import SENDER, snapshot_peer
 
 
 @pytest.mark.parametrize("round_", range(2))
+@pytest.mark.medium
 async def test_restored_member_equals_original(
     round_: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -149,6 +150,7 @@ def test_old_range_omits_a_version_that_the_snapshot_lacks(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.medium
 def test_old_ranges_and_counts_of_an_edited_snapshot_follow_its_records(
     tmp_path: Path, seed: int
 ) -> None:

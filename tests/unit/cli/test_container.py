@@ -144,6 +144,7 @@ def test_only_commands_that_change_existing_data_switch_users(command: str, swit
 
 @pytest.mark.skipif(os.getuid() != 0, reason="only root can change a file's owner")
 @pytest.mark.parametrize("flags", ["", "--data-dir .", "--data-dir a/data --wal-dir b/wal"])
+@pytest.mark.medium
 def test_root_restores_a_private_snapshot_for_the_owner_of_the_volume(
     tmp_path: Path, flags: str
 ) -> None:

@@ -136,6 +136,7 @@ def test_snapshot_save_can_skip_tls_verification(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("flags", "first"), [(["--insecure-transport=false"], b"\x16"), ([], b"P")]
 )
+@pytest.mark.medium
 def test_snapshot_save_uses_tls_without_insecure_transport(
     flags: list[str], first: bytes, tmp_path: Path
 ) -> None:

@@ -101,6 +101,7 @@ def test_subcommand_is_recognized_only_as_the_first_argument() -> None:
     assert run_in_process("--name", "healthcheck", "--version").stdout.startswith("rusd ")
 
 
+@pytest.mark.medium
 def test_healthcheck_uses_the_tls_flags(tmp_path: Path) -> None:
     certificates = Certificates.generate(tmp_path / "certificates")
     member = Member(rusd_command(), tmp_path / "member", certificates=certificates)

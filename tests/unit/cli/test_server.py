@@ -177,6 +177,7 @@ def member_on_terminal(
 
 
 @pytest.mark.extensions
+@pytest.mark.medium
 def test_startup_on_a_terminal_prints_a_working_example(tmp_path: Path) -> None:
     with member_on_terminal(tmp_path, "console") as (_, lines):
         shown = next(line for line in lines if line.startswith("In another terminal: "))
@@ -185,12 +186,14 @@ def test_startup_on_a_terminal_prints_a_working_example(tmp_path: Path) -> None:
         assert (result.returncode, result.stdout) == (0, "OK\n")
 
 
+@pytest.mark.medium
 def test_python_m_rusd_serves_and_prints_a_working_example(tmp_path: Path) -> None:
     with member_on_terminal(tmp_path, "console", (sys.executable, "-m", "rusd")) as (_, lines):
         shown = next(line for line in lines if line.startswith("In another terminal: "))
         assert run(shlex.split(shown.partition(": ")[2]), [], tmp_path).stdout == "OK\n"
 
 
+@pytest.mark.medium
 def test_json_log_on_a_terminal_contains_only_json(tmp_path: Path) -> None:
     with member_on_terminal(tmp_path, "json") as (member, lines):
         for line in lines:

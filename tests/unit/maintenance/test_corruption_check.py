@@ -56,6 +56,7 @@ async def compact(trio: Trio, revision: int) -> None:
 
 
 @pytest.mark.parametrize("spoiled", [1, 3])
+@pytest.mark.medium
 async def test_corruption_check_names_the_differing_member_even_if_it_is_the_leader(
     tmp_path: Path, spoiled: int
 ) -> None:

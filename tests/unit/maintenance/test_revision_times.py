@@ -145,6 +145,7 @@ async def test_outage_without_writes_is_known_only_after_catching_up(
     assert harness.times.revision_at(1005) == 2
 
 
+@pytest.mark.medium
 async def test_partitioned_member_does_not_vouch_for_its_revision(tmp_path: Path) -> None:
     async with running_trio(tmp_path) as trio:
         for member in trio:
@@ -220,6 +221,7 @@ class Timeline:
 
 
 @pytest.mark.parametrize("seed", range(20))
+@pytest.mark.medium
 def test_time_resolves_to_the_true_revision_or_is_unknown(
     opened: KeyspaceHarness, tmp_path: Path, seed: int
 ) -> None:

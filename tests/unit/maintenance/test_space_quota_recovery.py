@@ -113,6 +113,7 @@ async def test_defragmentation_of_a_large_database_waits_for_the_cooldown(
         await until(lambda: sum(defragmenter.durations.counts) == 2, "the next defragmentation")
 
 
+@pytest.mark.medium
 async def test_quota_recovery_is_automatic_with_auto_compaction(tmp_path: Path) -> None:
     rule = "--auto-compaction-mode=revision", "--auto-compaction-retention=5"
     async with running(tmp_path, QUOTA_FLAG, *rule) as member:

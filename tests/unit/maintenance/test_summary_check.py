@@ -46,6 +46,7 @@ async def stopped_after_comparing(trio: Trio) -> list[int]:
 
 
 @pytest.mark.parametrize(("field", "diverged"), [("keys", 1), *((each, 3) for each in DIVERGENCES)])
+@pytest.mark.medium
 async def test_contradicted_member_stops_even_if_it_leads(
     tmp_path: Path, field: str, diverged: int
 ) -> None:

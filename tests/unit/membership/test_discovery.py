@@ -96,6 +96,7 @@ async def test_dns_discovery_fails_for_a_member_without_a_record(
         await discover_initial_cluster(member_config("127.0.0.1"), NULL_LOGGER)
 
 
+@pytest.mark.medium
 def test_dns_discovery_bootstraps_a_tls_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -46,6 +46,7 @@ async def upgraded_trio(root: Path, *ids: int) -> AsyncIterator[Trio]:
         yield trio
 
 
+@pytest.mark.medium
 async def test_upgrade_is_not_finalized_automatically_when_disabled_or_before_the_delay(
     tmp_path: Path,
 ) -> None:
@@ -77,6 +78,7 @@ async def test_upgrade_is_not_finalized_while_a_member_runs_the_previous_version
         assert_can_roll_back(*trio)
 
 
+@pytest.mark.medium
 async def test_upgrade_is_not_finalized_while_a_member_is_down(tmp_path: Path) -> None:
     """It may be down for a rollback. The delay starts again when it is back."""
     async with upgraded_trio(tmp_path, *MEMBER_IDS) as trio:
@@ -96,6 +98,7 @@ async def test_upgrade_is_not_finalized_while_a_member_is_down(tmp_path: Path) -
 
 
 @pytest.mark.parametrize("failing", [1, 3], ids=["leader", "follower"])
+@pytest.mark.medium
 async def test_level_is_not_raised_unless_every_data_directory_is_marked(
     tmp_path: Path, failing: int
 ) -> None:
@@ -108,6 +111,7 @@ async def test_level_is_not_raised_unless_every_data_directory_is_marked(
         assert {member.applier.feature_level.number for member in trio} == {MAX_FEATURE_LEVEL}
 
 
+@pytest.mark.medium
 async def test_level_is_not_raised_if_a_member_is_added_meanwhile(tmp_path: Path) -> None:
     """The new member may run the previous version."""
     async with upgraded_trio(tmp_path, *MEMBER_IDS) as trio:

@@ -25,6 +25,7 @@ def swallow_calls(trio: Trio, method: PeerMethod) -> list[bytes]:
 
 
 @pytest.mark.parametrize("successor", [2, 3])
+@pytest.mark.medium
 async def test_pending_renewal_goes_to_new_leader(tmp_path: Path, successor: int) -> None:
     async with running_trio(tmp_path) as trio:
         await trio[2].grant(1, 100)

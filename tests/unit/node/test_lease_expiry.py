@@ -4,6 +4,8 @@ import asyncio
 import time
 from pathlib import Path
 
+import pytest
+
 from rusd.api import errors
 from rusd.node.lease_expiry import EXPIRY_CHECK_INTERVAL_S
 from rusd.node.proposal import MEMBER_CALLER
@@ -168,6 +170,7 @@ async def test_expiry_revokes_more_leases_than_one_tick_handles(tmp_path: Path) 
         await until(lambda: not len(member.lessor), "all leases expire")
 
 
+@pytest.mark.medium
 async def test_abandoned_lease_expires_despite_frequent_crashes(tmp_path: Path) -> None:
     """No process lives for a whole TTL, or long enough for an ordinary checkpoint."""
     async with running(tmp_path / "first") as member:

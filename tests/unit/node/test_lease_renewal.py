@@ -118,6 +118,7 @@ async def test_renewal_of_checkpointed_lease_survives_failover(tmp_path: Path) -
         assert seconds_left(trio[3], 5) == 400 + ELECTION_TIMEOUT_S
 
 
+@pytest.mark.medium
 async def test_abandoned_lease_expires_despite_frequent_failovers(tmp_path: Path) -> None:
     """No leader stays for a whole TTL, or long enough for an ordinary checkpoint."""
     async with running_trio(tmp_path) as trio:

@@ -125,6 +125,7 @@ async def test_follower_that_keeps_losing_ground_gets_a_snapshot(tmp_path: Path)
         assert await _count_snapshots_to_catch_up(trio) == 1
 
 
+@pytest.mark.medium
 async def test_follower_gets_a_snapshot_instead_of_corrupt_entries(tmp_path: Path) -> None:
     async with running_trio(tmp_path, environment=_ENVIRONMENT) as trio:
         await _lag_behind_memory(trio)

@@ -4,6 +4,8 @@ import asyncio
 from functools import partial
 from pathlib import Path
 
+import pytest
+
 from rusd.api import errors
 from rusd.node.proposer import ProposalLimits
 from rusd.raft.message import MessageKind
@@ -11,6 +13,7 @@ from tests.support.inprocess_cluster import running_trio, stop_member
 from tests.support.inprocess_member import WAIT_TIMEOUT_S, ResponseRecorder, until
 
 
+@pytest.mark.medium
 async def test_timeout_error_names_same_cause_as_etcd(tmp_path: Path) -> None:
     async with running_trio(tmp_path, ProposalLimits(request_timeout_s=0.4)) as trio:
         caller = ResponseRecorder()

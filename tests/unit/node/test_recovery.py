@@ -316,6 +316,7 @@ def test_force_new_cluster_rejects_removed_member(directory: MemberDirectory) ->
 
 
 @pytest.mark.parametrize("stale", [0, 2], ids=["a short log", "a log with entries that were lost"])
+@pytest.mark.medium
 def test_wal_behind_backend_is_reset_to_applied_index(
     directory: MemberDirectory, stale: int
 ) -> None:

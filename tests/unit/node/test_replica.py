@@ -21,6 +21,7 @@ from tests.support.inprocess_member import ResponseRecorder, running, until
 
 
 @pytest.mark.parametrize("method", ["step", "tick", "advance", "ready"])
+@pytest.mark.medium
 async def test_raft_core_exception_stops_member(
     tmp_path: Path, method: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

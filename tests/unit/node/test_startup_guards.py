@@ -7,6 +7,8 @@ others.
 import shutil
 from pathlib import Path
 
+import pytest
+
 from tests.support.cluster.guards import (
     SEPARATE_WAL,
     TIMEOUT_S,
@@ -38,6 +40,7 @@ def test_half_of_the_members_do_not_bootstrap(tmp_path: Path) -> None:
         assert_not_bootstrapped(wiped)
 
 
+@pytest.mark.medium
 def test_members_with_corrupt_data_do_not_bootstrap_an_empty_cluster(tmp_path: Path) -> None:
     with cluster_with_data(tmp_path) as cluster:
         cluster.close()
@@ -54,6 +57,7 @@ def test_members_with_corrupt_data_do_not_bootstrap_an_empty_cluster(tmp_path: P
         assert_not_bootstrapped(alone)
 
 
+@pytest.mark.medium
 def test_corrupt_member_and_an_empty_one_do_not_bootstrap(tmp_path: Path) -> None:
     with cluster_with_data(tmp_path, size=2) as cluster:
         cluster.close()
@@ -80,6 +84,7 @@ def test_member_without_its_wal_keeps_its_data_unless_the_others_have_a_quorum(
         assert_has_data(late)
 
 
+@pytest.mark.medium
 def test_rejoin_is_rejected_unless_the_requester_listens_at_the_peer_url(tmp_path: Path) -> None:
     """Otherwise anyone who can reach a peer port could have a disconnected member removed."""
     with cluster_with_data(tmp_path) as cluster:
@@ -112,6 +117,7 @@ def test_rejoin_is_rejected_unless_the_requester_listens_at_the_peer_url(tmp_pat
         wait_rejoined(requester, old_id)
 
 
+@pytest.mark.medium
 def test_joining_member_is_not_promoted_to_an_even_number_of_voters(tmp_path: Path) -> None:
     with cluster_with_data(tmp_path, size=1) as cluster:
         (first,) = cluster.members

@@ -103,6 +103,7 @@ def test_lease_checkpoints_keep_their_order() -> None:
 
 
 @pytest.mark.parametrize("revoked_lease", [None, 7, 8])
+@pytest.mark.medium
 async def test_renewal_passes_long_key_write_but_no_revocation(
     tmp_path: Path, revoked_lease: int | None
 ) -> None:

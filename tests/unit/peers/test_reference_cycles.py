@@ -12,6 +12,8 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 
+import pytest
+
 from rusd.peers.bootstrap_client import call_as_non_member
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import (
@@ -104,6 +106,7 @@ INPUTS: dict[str, bytes] = {
 }
 
 
+@pytest.mark.medium
 async def test_inbound_connection_is_freed_after_close() -> None:
     one = Node(1)
     register_handlers(one)
@@ -165,6 +168,7 @@ async def test_reverse_connection_is_freed_after_close() -> None:
             assert await objects_in_cycles(one, action) == {}
 
 
+@pytest.mark.medium
 async def test_outbound_connection_is_freed_after_close() -> None:
     one = Node(1)
     two = Node(2)

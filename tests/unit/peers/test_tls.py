@@ -99,6 +99,7 @@ def logged_rejection(node: Node, reason: str) -> bool:
     return any(reason in each["error"] for each in rejection_logs(node))
 
 
+@pytest.mark.medium
 async def test_peer_with_invalid_certificate_is_rejected(certs: CertificateDirectory) -> None:
     refused = invalid_tls_configs(certs)
     crl = f"--peer-crl-file={certs.path('crl')}"

@@ -195,6 +195,7 @@ async def test_non_member_can_call_only_public_methods() -> None:
     server.close()
 
 
+@pytest.mark.medium
 async def test_non_member_waits_for_a_slow_peer_but_not_for_a_silent_one() -> None:
     async def respond_late(_member: int, body: bytes) -> bytes:
         await asyncio.sleep(1.5 * PeerLimits().read_timeout)
@@ -772,6 +773,7 @@ async def test_oversized_message_is_dropped_and_logged_once() -> None:
         assert one.is_connected_to(two)
 
 
+@pytest.mark.medium
 async def test_stop_during_connect_leaves_no_connections() -> None:
     for iterations in range(25):
         one = Node(1)

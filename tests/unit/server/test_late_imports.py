@@ -4,6 +4,8 @@ import subprocess
 import sys
 from typing import Final
 
+import pytest
+
 from tests.unit.test_imports import MODULES, imported_modules
 
 LOADED_BY_FLAGS: Final = (
@@ -18,6 +20,7 @@ VERSION_GUARDED: Final = ("rusd.extensions.archive.", "rusd.extensions.archive.o
 """Imported through `import_same_version`."""
 
 
+@pytest.mark.medium
 def test_member_imports_no_unlisted_module_after_startup() -> None:
     program = (
         "import pkgutil, sys, rusd.extensions, rusd.config.loader, rusd.server.run\n"

@@ -149,6 +149,7 @@ ENTRIES_WITH_LARGE_RESPONSES: dict[str, list[Any]] = {
 
 @pytest.mark.usefixtures("both_paths")
 @pytest.mark.parametrize("name", ENTRIES_WITH_LARGE_RESPONSES)
+@pytest.mark.medium
 def test_large_response_is_dropped_and_its_write_is_applied(
     member: StateMachine, other: StateMachine, name: str
 ) -> None:

@@ -136,6 +136,7 @@ changes = st.builds(
 
 
 @given(st.lists(changes, max_size=20))
+@pytest.mark.medium
 def test_stored_rows_reproduce_membership_after_changes(script: list[MemberChange]) -> None:
     """This also holds for `reload` on another member, and for changes that were encoded and
     decoded.

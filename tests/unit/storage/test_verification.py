@@ -64,6 +64,7 @@ def test_manifest_lists_the_same_files_as_rocksdb(checkpoint: Path) -> None:
     assert {(file.name, file.level, file.size) for file in live_files(checkpoint)} == expected
 
 
+@pytest.mark.medium
 def test_verification_detects_a_flip_anywhere(checkpoint: Path) -> None:
     tables = [checkpoint / file.name for file in live_files(checkpoint)]
     names: set[bytes] = set()

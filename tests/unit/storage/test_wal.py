@@ -68,6 +68,7 @@ WAL_OPERATIONS = st.lists(
 
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(WAL_OPERATIONS, st.data())
+@pytest.mark.medium
 def test_wal_returns_the_last_entry_appended_at_each_index(
     tmp_path_factory: pytest.TempPathFactory,
     steps: list[tuple[int, list[bytes], bool, str]],

@@ -184,6 +184,7 @@ def test_reset_recreates_a_killed_member(shared_member: Member) -> None:
 
 
 @pytest.mark.parametrize("how", ["tests", "fork server"])
+@pytest.mark.medium
 def test_members_exit_when_their_parent_is_killed(how: str) -> None:
     program = (
         "import os, sys, time\n"

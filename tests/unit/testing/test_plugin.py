@@ -81,6 +81,7 @@ FIXTURE_TESTS = {
 """Tests of each fixture's documented behavior."""
 
 
+@pytest.mark.medium
 def test_fixtures_behave_as_documented(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(
         **{f"test_{name}": _HELPERS_SOURCE + tests for name, tests in FIXTURE_TESTS.items()}
@@ -88,6 +89,7 @@ def test_fixtures_behave_as_documented(pytester: pytest.Pytester) -> None:
     run(pytester, "", "--strict-markers").assert_outcomes(passed=9)
 
 
+@pytest.mark.medium
 def test_failure_report_shows_the_members_log(
     pytester: pytest.Pytester,
 ) -> None:
@@ -163,6 +165,7 @@ def test_session_without_members_starts_no_fork_server(pytester: pytest.Pytester
     run(pytester, tests).assert_outcomes(passed=1)
 
 
+@pytest.mark.medium
 def test_fork_server_starts_after_collection(pytester: pytest.Pytester) -> None:
     tests = """
     def test_first():

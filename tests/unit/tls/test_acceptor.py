@@ -111,6 +111,7 @@ class Collector(Echo):
         self.received += data
 
 
+@pytest.mark.medium
 async def test_acceptor_spreads_handshake_burst_over_loop_iterations(
     certs: CertificateDirectory, logs: CapturedLog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -155,6 +156,7 @@ async def test_dialer_verifies_server_name_override(
             await dial.with_server_name("example.test").connect("localhost", listener.port, Echo())
 
 
+@pytest.mark.medium
 async def test_transport_reports_buffer_size_and_pauses_writer(
     certs: CertificateDirectory, logs: CapturedLog
 ) -> None:

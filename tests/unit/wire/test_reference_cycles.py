@@ -112,6 +112,7 @@ def connection_error(client: RawClient) -> None:
         *("a request", "a request that fails", "a bad request", "half a request", "no protocol"),
     ],
 )
+@pytest.mark.medium
 def test_disconnected_client_leaves_no_objects(
     server_without_gc: RunningServer, client: Callable[[int], None]
 ) -> None:

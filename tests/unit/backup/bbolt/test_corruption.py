@@ -43,6 +43,7 @@ def count_changed(found: BucketDict) -> int:
     return sum(1 for seen, wanted in pairs if seen != wanted)
 
 
+@pytest.mark.medium
 def test_bit_flip_is_detected_or_changes_at_most_one_item(
     valid_file: bytearray, tmp_path: Path
 ) -> None:

@@ -21,6 +21,7 @@ _BUCKETS = st.dictionaries(st.binary(min_size=1, max_size=20), _ITEMS, max_size=
 
 
 @given(_BUCKETS, st.sampled_from(PAGE_SIZES))
+@pytest.mark.medium
 def test_buckets_round_trip_with_any_page_size(buckets: BucketDict, page_size: int) -> None:
     with TemporaryDirectory() as directory:
         path = write_bbolt(Path(directory) / "db", buckets, page_size)

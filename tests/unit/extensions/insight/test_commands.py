@@ -192,6 +192,7 @@ def test_history_and_diff_show_past_revisions(member: Member, client: CtlClient)
     )
 
 
+@pytest.mark.medium
 def test_du_and_top_group_by_prefix(member: Member, client: CtlClient) -> None:
     put(client, {"/u/small/a": "1", "/u/large/a": "1" * 5000, "/u/large/b": "1"})
     put(client, {"/u/large/a": "2"})

@@ -168,6 +168,7 @@ async def test_usage_rejects_only_a_long_delimiter(tmp_path: Path) -> None:
         assert "at most 16 bytes" in long.message
 
 
+@pytest.mark.medium
 async def test_top_estimates_load_from_bounded_samples(tmp_path: Path) -> None:
     """Also checks that the sampler removes its hooks when the last caller is done."""
     async with running(tmp_path) as member:

@@ -185,6 +185,7 @@ def test_every_rusd_specific_rpc_is_covered() -> None:
 
 
 @pytest.mark.parametrize("path", COVERAGE)
+@pytest.mark.medium
 def test_rpc_reveals_only_readable_keys(server: Server, path: str) -> None:
     method = METHODS[path]
     coverage = COVERAGE[path]

@@ -83,6 +83,7 @@ def test_plain_put_parser_agrees_with_protobuf(request: PutRequest, rest: bytes,
 
 
 @given(txns, st.randoms(use_true_random=False))
+@pytest.mark.medium
 def test_txn_parser_agrees_with_protobuf_on_mutated_messages(
     request_: TxnRequest, source: random.Random
 ) -> None:

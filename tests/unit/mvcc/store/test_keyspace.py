@@ -266,6 +266,7 @@ def run_step(pair: KeyspaceAndModel, step: Any) -> None:
     st.sampled_from([-1.0, 1.0]),
     st.sampled_from([0, 1, 2000]),
 )
+@pytest.mark.medium
 def test_keyspace_matches_model(script: list[Any], step_s: float, large: int) -> None:
     """Covers both one-step and incremental execution, of reads and of writes."""
     with (
@@ -481,6 +482,7 @@ def test_compare_with_unknown_target_counts_as_equal(tmp_path: Path) -> None:
 
 @FEWER_EXAMPLES
 @given(st.lists(write_requests, min_size=10, max_size=40), st.data())
+@pytest.mark.medium
 def test_history_hash_is_independent_of_physical_compaction_timing(
     script: list[Any], data: st.DataObject
 ) -> None:
@@ -536,6 +538,7 @@ def reads_at_revision(request: Any) -> bool:
     ),
     st.data(),
 )
+@pytest.mark.medium
 def test_key_hash_is_independent_of_compaction(script: list[Any], data: st.DataObject) -> None:
     """The hash covers only readable data, so two members agree even if one never compacts."""
     with (

@@ -280,6 +280,7 @@ class WatchScenario:
 
 @FEWER_EXAMPLES
 @given(st.lists(steps, min_size=25, max_size=50))
+@pytest.mark.medium
 def test_every_watcher_gets_its_events_once_and_in_order(script: list[Any]) -> None:
     async def test() -> None:
         with fresh_directory() as directory, closing(open_harness(directory, LEASES)) as harness:
@@ -334,6 +335,7 @@ def cached_batches(hub: WatchHub) -> list[EventBatch]:
     return [*past._recent_batches, *past._loaded_batches, *newest]
 
 
+@pytest.mark.medium
 async def test_slow_watcher_uses_bounded_memory(tmp_path: Path) -> None:
     with closing(open_harness(tmp_path)) as harness:
         hub = WatchHub(harness.keyspace)
@@ -543,6 +545,7 @@ async def test_watcher_that_waits_for_the_disk_does_not_block_writes(tmp_path: P
 
 
 @pytest.mark.parametrize("capacity", [0, 1_000_000])
+@pytest.mark.medium
 async def test_overlapping_watchers_never_make_a_write_deliver_to_all(
     tmp_path: Path, capacity: int
 ) -> None:

@@ -321,6 +321,7 @@ def recover_content(directory: Path) -> RecoveredContent:
 
 
 @pytest.mark.parametrize("behind", [True, False])
+@pytest.mark.medium
 async def test_snapshot_install_is_atomic_across_crashes(tmp_path: Path, behind: bool) -> None:
     """This holds even if the replaced log extends beyond the snapshot's index."""
     steps = [

@@ -188,6 +188,7 @@ STALLED_REQUESTS = {
 
 
 @pytest.mark.parametrize("case", STALLED_REQUESTS)
+@pytest.mark.medium
 def test_stalled_request_closes_connection(case: str) -> None:
     limits = ServerLimits(idle_timeout=0.5, check_interval=0.05)
     with serving(limits) as running:

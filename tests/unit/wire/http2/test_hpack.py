@@ -134,6 +134,7 @@ def test_call_with_many_fields_does_not_change_the_method_of_later_calls() -> No
 
 @settings(deadline=None, max_examples=20)
 @given(st.integers(0, 2**32), st.booleans(), st.sampled_from([0, 100, 300, 1000, 4096]))
+@pytest.mark.medium
 def test_header_caches_never_return_stale_headers(seed: int, huffman: bool, size: int) -> None:
     """Makes hundreds of calls with timeouts, so that the table is replaced several times."""
     rng = random.Random(seed)
