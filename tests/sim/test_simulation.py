@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 from collections import Counter
+from pathlib import Path
 
 import pytest
 
@@ -89,6 +90,7 @@ def test_blocked_event_loop_delays_only_its_own_events() -> None:
 def _run_simulator(*arguments: str, hash_seed: str = "0") -> "subprocess.CompletedProcess[str]":
     return subprocess.run(
         [sys.executable, "-m", "tests.sim", *arguments],
+        cwd=Path(__file__).parents[2],  # PYTHONPATH may have another build than this process
         env={**os.environ, "PYTHONHASHSEED": hash_seed},
         capture_output=True,
         text=True,

@@ -303,6 +303,7 @@ def test_only_an_interrupted_release_does_not_wait_for_the_cluster(run: RunProgr
 
         session.AsyncSession._revoke = revoke_after_outage
         with raises(KeyboardInterrupt), db.session(TTL), db.lock("q", TTL):
+            signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores it
             signal.raise_signal(signal.SIGINT)
         asyncio.run(cancel())
 
