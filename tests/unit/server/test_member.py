@@ -3,7 +3,7 @@
 import gc
 import shutil
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import pytest
 
@@ -37,7 +37,7 @@ OPEN_STEPS = (
 async def test_failed_open_closes_all_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def fail(*_: Any, **__: Any) -> None:
+    def fail(*_: Any, **__: Any) -> NoReturn:
         raise OSError("a fault of the test")
 
     for step in OPEN_STEPS:
