@@ -279,7 +279,10 @@ class Http1Connection(asyncio.Protocol):
         self._owner.on_buffered(len(data))
         self._bytes_received_and_written += len(data)
         self._unparsed_input = self._unparsed_input + data if self._unparsed_input else data
-        self.process_input()
+        if self._scheduled:
+            self._update_reading()
+        else:
+            self.process_input()
 
     def eof_received(self) -> bool:
         """Handles the client's half-close. Returns whether to keep the connection open for writing.

@@ -10,7 +10,7 @@ import pytest
 from websockets.frames import CloseCode, Frame, Opcode
 
 from rusd.wire.http import HttpExchange, HttpRequest
-from rusd.wire.http1.connection import Http1Exchange
+from rusd.wire.http1.connection import Http1Connection, Http1Exchange
 from rusd.wire.http1.websocket import WebSocket
 from rusd.wire.limits import ServerLimits
 from tests.support.heap import allocated_bytes
@@ -172,6 +172,25 @@ def test_websocket_stops_reading_when_nothing_is_consumed(
         for _ in range(1000):
             client.socket.sendall(flood)
     assert peer.buffered_bytes() < 2 << 20
+
+
+def test_websocket_stops_reading_while_it_waits_for_a_time_slice(
+    peer: Peer, client: WebSocketClient
+) -> None:
+    """The time slice ends when the backlog is still too short to pause reading."""
+    pongs = encode_frame(b"", Opcode.PONG) * 100
+
+    def is_reading_after_flood() -> bool:
+        (connection,) = peer.running.server.dispatcher.memory.connections
+        assert isinstance(connection, Http1Connection)
+        while connection.buffered_bytes < 2 * connection.MAX_PARSE_BYTES:
+            connection.data_received(pongs)
+        assert connection._transport is not None
+        return connection._transport.is_reading()
+
+    assert not peer.running.run(is_reading_after_flood)
+    client.send(b"", Opcode.PING)
+    assert client.read_frame().opcode is Opcode.PONG
 
 
 def test_websocket_responds_to_ping_during_an_endless_response(
