@@ -22,6 +22,7 @@ from rusd.mvcc.store.consistency import are_events_linked, count_totals, mismatc
 from rusd.mvcc.store.encoding import (
     DELETE_EVENT_TAG,
     NO_REVISION,
+    REVISION_BYTES,
     REVISION_STRUCT,
     U64,
     encode_kv,
@@ -176,7 +177,7 @@ class KeyspaceRepair:
             for gap in self._events_reader.gaps
         ]
         losses.append(f"the history: the snapshot is compacted at revision {revision}")
-        live = {row[: REVISION_STRUCT.size] for _, row in scan(tables.latest, b"", None)}
+        live = {row[:REVISION_BYTES] for _, row in scan(tables.latest, b"", None)}
         old = (
             (position, None)
             for position, _ in scan(tables.events, b"", None)
@@ -184,9 +185,7 @@ class KeyspaceRepair:
         )
         self._write(tables.events_family, old)
         small = (row for _, row in scan(tables.latest, b"", None) if len(row) > KEY_META_BYTES)
-        events = (
-            (row[: REVISION_STRUCT.size], NO_REVISION + row[KEY_META_BYTES:]) for row in small
-        )
+        events = ((row[:REVISION_BYTES], NO_REVISION + row[KEY_META_BYTES:]) for row in small)
         self._write(tables.events_family, events)
         self._write(
             None,
@@ -222,12 +221,12 @@ class KeyspaceRepair:
         for position, row in tombstone_blocks.scan_events(
             tables.events, b"", REVISION_STRUCT.pack(metadata.revision + 1, 0)
         ):
-            key = event_key(row[REVISION_STRUCT.size :])
+            key = event_key(row[REVISION_BYTES:])
             if self._latest_reader.is_unverified(key):
-                newest[key] = position, row[REVISION_STRUCT.size] != DELETE_EVENT_TAG
+                newest[key] = position, row[REVISION_BYTES] != DELETE_EVENT_TAG
         for key in sorted(newest.keys() | self._unverified_latest.keys()):
             position, is_put = newest.get(key, (NO_REVISION, False))
-            indexed = self._unverified_latest.get(key, NO_REVISION)[: REVISION_STRUCT.size]
+            indexed = self._unverified_latest.get(key, NO_REVISION)[:REVISION_BYTES]
             if (indexed > position and self._events_reader.has_gap(indexed, indexed)) or (
                 is_put
                 and self._may_be_replaced(key, position, metadata.compacted_revision, large_deletes)
@@ -248,7 +247,7 @@ class KeyspaceRepair:
 
     def _latest_row(self, position: bytes, is_lease_gone: Callable[[int], bool]) -> bytes:
         """Returns the row of the `latest` table for the put at `position`."""
-        item = (get(self._tables.events, position) or b"")[REVISION_STRUCT.size :]
+        item = (get(self._tables.events, position) or b"")[REVISION_BYTES:]
         kv = decode_kv(item)
         # A restored key may name a lease that is gone. It then has none.
         lease = 0 if is_lease_gone(kv.lease) else kv.lease
@@ -273,8 +272,8 @@ class KeyspaceRepair:
         """Reports the small values whose two copies differ."""
         for key, row in scan(self._tables.latest, b"", None):
             if len(row) > KEY_META_BYTES:
-                event = get(self._tables.events, row[: REVISION_STRUCT.size])
-                if event and event[REVISION_STRUCT.size :] != row[KEY_META_BYTES:]:
+                event = get(self._tables.events, row[:REVISION_BYTES])
+                if event and event[REVISION_BYTES:] != row[KEY_META_BYTES:]:
                     self._losses.append(f"key {quote_key(key)} had two values, and may be wrong")
 
     def _may_be_replaced(
@@ -316,7 +315,7 @@ class KeyspaceRepair:
         for key, row in scan(self._tables.latest, b"", None):
             if (
                 len(row) == KEY_META_BYTES
-                and get(self._tables.events, row[: REVISION_STRUCT.size]) is None
+                and get(self._tables.events, row[:REVISION_BYTES]) is None
             ):
                 self.lost_values[key] = _main_revision(row)
                 mod, _, create, version, lease = KEY_META_STRUCT.unpack(row)
@@ -340,9 +339,9 @@ class KeyspaceRepair:
 
 def infer_table(value: bytes) -> str:
     """Infers the table of an ingested SST file, which does not record it, from a row's value."""
-    if len(value) == REVISION_STRUCT.size:
+    if len(value) == REVISION_BYTES:
         return HISTORY_TABLE
-    return EVENTS_TABLE if value and value[REVISION_STRUCT.size] else LATEST_TABLE
+    return EVENTS_TABLE if value and value[REVISION_BYTES] else LATEST_TABLE
 
 
 def needs_range_deletions(table: str) -> bool:
