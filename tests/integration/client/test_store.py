@@ -136,7 +136,7 @@ def test_update_repeats_after_a_conflict_and_keeps_the_lease(db: Client, member:
 def test_update_keeps_the_key_if_its_function_returns_nothing(db: Client) -> None:
     db.put("n", "1")
     with pytest.raises(TypeError, match="returned None"):
-        db.update("n", lambda _: None)  # type: ignore[arg-type, return-value]
+        db.update("n", lambda _: None)  # type: ignore[arg-type, return-value]  # on purpose
     assert value_of(db, "n") == b"1"
 
 
