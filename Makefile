@@ -55,7 +55,7 @@ coverage: export COVERAGE_FILE := $(abspath $(VENV))/coverage/data
 # PYTEST_ARGS: these tests.
 coverage: $(READY)  ## report the quick and medium tests' branch coverage
 	rm -rf $(VENV)/coverage && mkdir $(VENV)/coverage
-	$(BIN)/coverage run -m pytest $(or $(PYTEST_ARGS),-m 'not (slow or soak)'); status=$$?; \
+	$(BIN)/coverage run -m pytest -p tests.mutation.line_recorder $(or $(PYTEST_ARGS),-m 'not (slow or soak)'); status=$$?; \
 		$(BIN)/python -m tests.support.branch_coverage && exit $$status
 
 # It needs root and debootstrap. ONLY=trixie: one release.

@@ -173,6 +173,7 @@ class AdmissionInterceptor:
         """Admits a new stream to its service, or rejects it. A stream that must wait for a leader,
         or for this member to catch up with its auth token, is held and checked again later.
         """
+        # Guard: test_member_with_an_old_copy_of_its_disk_serves_no_clients
         if self._replica.divergence is not None and method.path not in _DIVERGED_MEMBER_METHODS:
             return _reject(stream, errors.DIVERGED)
         if self._requires_auth and self._must_wait_for_auth(method.path):
@@ -386,6 +387,7 @@ class _PendingStream:
         if self._handler is not None:
             self._handler.message(data)
             return
+        # Guard: api/test_interceptors.py
         self._remaining_buffer_bytes -= 5 + len(data)
         self._messages.append(data)
         if self._remaining_buffer_bytes < 0:

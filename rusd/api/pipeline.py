@@ -220,6 +220,7 @@ class Pipeline:
         yield from call.wait_for_stream()
         # After the last wait, at the revision that is read.
         if call.progress is None:
+            # Guard: test_every_rpc_that_waits_is_treated_alike[revoked]
             self._authorize(call)
         else:
             self._reauthorize(call)
@@ -227,6 +228,7 @@ class Pipeline:
         if not isinstance(response, (bytes, Message)):
             response = yield from response
             # It may have seen data that was written after its user lost the permission.
+            # Guard: test_search_is_authorized_again_before_it_responds
             self._reauthorize(call)
         if isinstance(response, bytes):
             return response
@@ -432,6 +434,7 @@ class Pipeline:
         call.client.stream.send(*parts)
         yield None
         yield from call.wait_for_stream()
+        # Guard: test_paused_range_stream_ends_only_if_its_own_user_is_deleted
         self._reauthorize(call)
 
     def _reauthorize(self, call: Call[R]) -> None:

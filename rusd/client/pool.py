@@ -201,6 +201,7 @@ class ConnectionPool:
         """Returns the time from which a better connection than the current one is needed."""
         current = self.current
         options = self._options
+        # Guard (has_leader) -> True): test_read_fails_over_from_a_frozen_member
         if current is None or current.is_slow or not current.has_leader:
             return -inf
         timeout = options.keepalive_timeout
@@ -358,6 +359,7 @@ class ConnectionPool:
             self.current = connection
             self._next_index = index + 1
         if previous is not None:
+            # Guard: test_slow_write_succeeds_after_the_client_has_moved_on
             self._close_if_unused(previous)
             reason = NO_RESPONSE if previous.has_leader else errors.NO_LEADER
             self._report_failure(previous.endpoint, reason)

@@ -37,5 +37,6 @@ class DiskFullHandler:
             error=disk_full_error,
             advice="free disk space; the member recovers automatically",
         )
+        # Guard: api/test_full_disk.py
         self._proposer.reject_requests(DiskFullError)
         self._leadership.review()

@@ -66,6 +66,7 @@ class SummaryChecker:
         self._peers = peers
         self._engine = engine
         self._threads = threads
+        # Guard: maintenance/test_summary_check.py
         self._is_copy = exists(engine.path / UNCONFIRMED_FILE)
         self._data_dir = data_dir
         self._log = log
@@ -93,6 +94,7 @@ class SummaryChecker:
         data with the wrong. A voter that has stopped must not keep the others from catching up.
         """
         voters = tuple(self.mismatches)  # a snapshot's thread also calls this
+        # Guard: maintenance/test_summary_check.py
         if voters and self._membership.is_removed:
             return True  # they have disconnected because their data was chosen
         return any(self._peers.active_since(each) is not None for each in voters)
@@ -125,7 +127,9 @@ class SummaryChecker:
         self._record_mismatches(summaries, others)
         learners = {local_id} - voters
         copies = {each for each, found in by_voter.items() if found.is_copy}
+        # Guard: maintenance/test_summary_check.py
         witnesses = {each: found for each, found in summaries.items() if each not in copies}
+        # Guard: maintenance/test_summary_check.py
         if local_id in find_corrupt_members(witnesses, len(others) + 1, learners):
             self._stop_member()
         elif voters <= summaries.keys() and not self.mismatches:
@@ -160,6 +164,7 @@ class SummaryChecker:
         except (DecodeError, *UNCONFIRMED_READ_ERRORS) as error:
             raise PeerCallError(str(error) or type(error).__name__) from None
         has_same_history = replica.raw.compare_position(commit) is Relation.CONTAINS
+        # Guard: maintenance/test_summary_check.py
         summary = self._summary_at(request.applied_index) if has_same_history else None
         return pb.SummaryResponse(values=summary, is_copy=self._is_copy).SerializeToString()
 
@@ -178,6 +183,7 @@ class SummaryChecker:
     def _stop_member(self) -> None:
         reason = f"a quorum contradicts this member's data: {'; '.join(self.mismatches.values())}"
         try:
+            # Guard: maintenance/test_summary_check.py
             mark_corrupt(self._data_dir, reason)
         except OSError as error:
             self._log.warn("failed to record the corruption; a restart will forget it", error=error)

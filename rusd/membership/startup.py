@@ -451,7 +451,9 @@ class StartupProcedure:
         disk = self._local_state.data_state
         summary = self._local_state.summary
         state = pb.ProcessState(
-            phase=_PHASE_BY_DISK_STATE.get(disk, pb.RETIRED), name=self._config.name
+            # Guard (RETIRED -> 0): test_corrupt_member_and_an_empty_one_do_not_bootstrap
+            phase=_PHASE_BY_DISK_STATE.get(disk, pb.RETIRED),
+            name=self._config.name,
         )
         config = self._config
         if disk is DataDirState.EMPTY and config.initial_cluster_state == "new" and not config.join:

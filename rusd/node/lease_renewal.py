@@ -189,6 +189,7 @@ class LeaseRenewer:
                 except NoSuchLeaseError:
                     renewed[lease] = 0
                     continue
+                # Guard: node/test_lease_renewal.py
                 if found.is_full_ttl_logged:
                     renewed[lease] = found.ttl
                 else:
@@ -212,6 +213,7 @@ class LeaseRenewer:
         if not self._reads.is_open:
             await self._reads.confirm(ReadScope.LIVENESS)
         # The previous leader may have confirmed the read, and then logged a revocation.
+        # Guard: node/test_lease_renewal.py
         if not self._replica.is_ready_leader:
             raise LeaderChangedError
 

@@ -212,6 +212,7 @@ class ReadIndexBatcher:
         """Confirms a round, and all earlier ones: their reads also arrived before it was sent."""
         rounds = self._inflight_reads
         context = int.from_bytes(state.context, "big")
+        # Guard: node/test_linearizable_read.py
         if not rounds or not rounds[0].context <= context <= rounds[-1].context:
             return  # a duplicate, or a response to an earlier process
         while rounds and rounds[0].context <= context:
@@ -246,6 +247,7 @@ class ReadIndexBatcher:
         index = self._replica.applied_index
         if not waiting or waiting[0].index > index:
             return
+        # Guard (index -> True): node/test_linearizable_read.py
         while waiting and waiting[0].index <= index:
             reads = waiting.pop(0).reads
             if reads:  # empty if `_release_keyless` is releasing all of them

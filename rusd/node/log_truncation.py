@@ -132,6 +132,7 @@ class LogTruncator:
         was_retaining = bool(self._least_lag_bytes)
         followers = self._lagging_followers()
         needed = [each.index for each in followers if not each.reason_to_give_up]
+        # Guard: test_follower_catches_up_from_the_wal_which_is_then_truncated
         raw.release(min(needed, default=raw.applied))
         for follower in followers:
             if raw.progress()[follower.member].next < raw.first_retained_index:
@@ -174,6 +175,7 @@ class LogTruncator:
     def _reason_to_give_up(self, lag_bytes: int, lost_ground_bytes: int) -> str:
         """Returns why a follower should get a snapshot instead of retained entries, or ""."""
         free_bytes, required_bytes = self._wal.disk_space()
+        # Guard: test_retained_entries_do_not_fill_the_disk
         if lag_bytes > free_bytes - required_bytes:
             return "they take more than half of the spare disk space"
         if lost_ground_bytes > max(self._limits.catch_up_entry_bytes, self._engine.size()):
@@ -188,12 +190,14 @@ class LogTruncator:
         self._is_flushing = False
         if (error := flush.exception()) is not None:
             self._log.error("failed to flush the keyspace", error=error)
+            # Guard: test_single_member_keeps_few_entries_but_all_unflushed_ones
             return
         self._flushed_index = index
         self._truncate_wal()
 
     def _truncate_wal(self) -> None:
         """Deletes the WAL segments that neither a restart nor a follower needs."""
+        # Guard: test_truncation_keeps_the_entries_applied_during_a_flush, test_wal_keeps_entries_retained_in_memory
         kept = min(self._flushed_index + 1, self._replica.raw.first_retained_index)
         self._replica.submit_wal_job(
             lambda wal: wal.drop_before(kept),

@@ -626,6 +626,7 @@ class Replica:
             # crash in between leaves the old log, whose last entries may never have been committed.
             if hard_state is not None:
                 wal.sync()  # an earlier job may have raised the commit index
+                # Guard: test_member_survives_the_faults_of_past_bugs[commit-before-snapshot]
                 wal.write((), hard_state._replace(commit=wal.hard_state.commit))
             staged.install(wal)
             wal.write(entries, hard_state)
@@ -754,6 +755,7 @@ class Replica:
         current = [] if self._large_entry is None else [self._large_entry]
         for entry in islice(chain(current, self._entries_to_apply), count):
             if entry.index > self._key_writes_index:
+                # Guard: node/test_write_backlog.py
                 if entry.kind != EntryKind.NORMAL or not writes_only_keys(entry.data):
                     return False
                 self._key_writes_index = entry.index
@@ -796,6 +798,7 @@ class Replica:
         """
         raw = self.raw
         shared = raw.commit if raw.conf_state.learners else self._commit_at_conf_change
+        # Guard (True): test_sole_voter_reads_what_a_read_replica_acknowledged_first
         return self.applied_index >= shared
 
     def _update_is_only_voter(self) -> None:

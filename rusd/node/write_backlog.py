@@ -42,6 +42,7 @@ def _cost_s(request: EntryRequest) -> float:
 
 
 def _flow(request: EntryRequest) -> Flow:
+    # Guard: node/test_write_backlog.py
     if request.kind == RequestKind.LEASE_CHECKPOINT or request.caller.identity is MEMBER_IDENTITY:
         return _MEMBER_FLOW
     return flow_of(request.caller)

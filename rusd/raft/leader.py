@@ -552,6 +552,7 @@ class Leader:
             # Earlier leaders may have committed more than this one knows of.
             if has_room:
                 self._early_reads.append((member, term, context))
+        # Guard: raft/test_read_index.py
         elif term == self.term and self._is_quorum_with(member):
             # The request may have been sent before the waiting reads arrived, so it confirms none.
             self._release_read(member, self.log.commit, context)
@@ -561,6 +562,7 @@ class Leader:
             self._read_round_due = True
 
     def _is_quorum_with(self, member: int) -> bool:
+        # Guard: raft/test_read_index.py
         return quorum.is_quorum(self.core.conf_state, {self.core.id, member})
 
     def _retry_early_reads(self) -> None:

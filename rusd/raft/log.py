@@ -185,6 +185,7 @@ class RaftLog:
         """
         if index > self.commit:
             return term < self.term(self.commit)
+        # Guard: raft/test_history.py
         if not self.has_epoch(index, epoch):
             return True
         if index < self.compacted:

@@ -37,6 +37,7 @@ MAX_SMALL_TXN_SCANS = 16
 
 # A transaction beyond this limit is rejected.
 
+# Guard (16 -> 17): test_released_identifiers_keep_their_numbers
 MAX_COPIED_BYTES = 16 << 20
 """The stored values that its puts with `ignore_value` copy. It also limits a write batch. All other
 values are part of their log entry, whose size is limited.

@@ -68,6 +68,7 @@ class SpaceReserve:
         key, value = _conditional_put(request)
         size = len(key) + len(value)
         old_size = keyspace.size_of(key)
+        # Guard: test_reserve_accepts_only_small_conditional_overwrites
         is_new = not (old_size or key == rules.COMPACTION_MARKER_KEY)
         if size > rules.RESERVE_MAX_WRITE_BYTES or is_new:
             raise NoSpaceError
@@ -76,7 +77,9 @@ class SpaceReserve:
         cost = size + len(key) + rules.RESERVE_ROW_OVERHEAD_BYTES
         growth = max(0, size - old_size)
         if sum(share) + cost > max(
-            rules.RESERVE_GUARANTEED_SHARE_BYTES, rules.RESERVE_POOL_BYTES - self.used_bytes
+            rules.RESERVE_GUARANTEED_SHARE_BYTES,
+            # Guard: test_busy_prefix_gets_half_of_the_reserve
+            rules.RESERVE_POOL_BYTES - self.used_bytes,
         ):
             raise NoSpaceError
         revision = keyspace.revision
@@ -93,6 +96,7 @@ class SpaceReserve:
     def release_compacted(self) -> None:
         """Refunds the history that is compacted now. Call it after each compaction."""
         keyspace = self._keyspace
+        # Guard: test_compaction_refunds_only_compacted_history
         if not self._shares or keyspace.compacted_revision < self._boundary:
             return
         is_all_compacted = keyspace.compacted_revision == keyspace.revision

@@ -86,6 +86,7 @@ def _with_passwords(newest: pb.Auth, known: pb.Auth, *, may_be_revoked: bool) ->
         merged[-1].MergeFrom(old)
         merged[-1].roles[:] = user.roles
         has_gained = ROOT in user.roles or after[user.name] - before.get(user.name, set())
+        # Guard: statemachine/test_standby.py
         if may_be_revoked and has_gained and ROOT not in old.roles:
             merged[-1].password = b""
     return merged
@@ -147,6 +148,7 @@ class StandbyState:
         """Whether the cluster is a standby, or has yet to finish with its former source."""
         state = self.state
         has_leases_there = state.unchecked_leases_index or state.inherited_leases_index
+        # Guard (has_leases_there) -> False): test_extension_is_required_while_etcd_can_renew_a_lease
         return self.is_standby or state.must_reverse or bool(has_leases_there)
 
     @property
@@ -204,7 +206,9 @@ class StandbyState:
             0,
             fence_generation(self.state),
         )
+        # Guard: test_fence_is_rejected_only_if_it_predates_the_promotion
         if self.is_standby or is_outdated:
+            # Guard: test_standby_cannot_be_fenced
             raise FenceRejectedError
 
     def apply(self, update: pb.Update) -> WriteOutcome:
@@ -212,6 +216,7 @@ class StandbyState:
         state = self.state
         operation = update.WhichOneof("operation")
         if operation in ("transition", "leases", "quota"):
+            # Guard: test_only_the_first_of_abort_and_promotion_has_an_effect
             is_current = update.version == state.version
         else:
             is_current = update.session == state.session
@@ -260,11 +265,14 @@ class StandbyState:
         new = transition.state
         if new.phase not in _TRANSITIONS[old.phase]:
             return False
+        # Guard: test_promotion_needs_its_phase_and_the_drained_revision
         if transition.revision not in (0, self._keyspace.revision):
             return False
         if old.phase == pb.PRIMARY and new.phase == pb.SEEDING:
+            # Guard: test_cluster_with_data_cannot_be_seeded
             return self.is_pristine
         if old.phase == pb.PRIMARY and new.phase == pb.FOLLOWING:
+            # Guard: test_primary_becomes_a_standby_only_under_its_fence
             return bool(transition.revision) and new.fence in self.fences()
         if new.phase == pb.INSTALLING:
             return new.seed.staged_chunks == old.seed.staged_chunks
@@ -272,10 +280,13 @@ class StandbyState:
             return old.seed.installed_chunks == old.seed.staged_chunks
         if self.is_standby and new.phase == pb.PRIMARY:
             is_planned = old.phase == pb.PROMOTING and bool(transition.revision)
+            # Guard: test_planned_promotion_is_refused_under_an_alarm
             if is_planned and self._alarms.active():
                 return False  # neither side would accept writes
+            # Guard: test_passwords_and_permissions_are_merged_by_revision
             if is_planned and old.outdated_passwords_revision:
                 return False
+            # Guard: test_incomplete_copy_can_be_neither_followed_nor_promoted
             return old.has_copy and (is_planned or transition.bump > 0)
         return new.phase != pb.FOLLOWING or old.has_copy
 
@@ -363,6 +374,7 @@ class StandbyState:
 
     def _apply_revision(self, events: list[Event], batch: pb.Events) -> bytes:
         keyspace = self._keyspace
+        # Guard: test_conflicting_revision_is_not_applied
         if conflict := find_conflict(keyspace, events):
             return pb.UpdateResult(conflict=conflict).SerializeToString()
         for event in events:
@@ -402,6 +414,7 @@ class StandbyState:
             self._set_lease(lease, leases.ttls[lease])
         for lease in leases.removed:
             # Only the source's events delete keys.
+            # Guard: test_standby_never_deletes_a_leases_keys_by_itself
             if lease in self._lessor and not self._lessor.get(lease).keys:
                 self._lessor.revoke(lease)
                 self._store_lease(lease)
@@ -410,6 +423,7 @@ class StandbyState:
         """Corrects TTLs after a promotion. None is lowered: a renewal may have promised it."""
         for lease, ttl in sorted(leases.ttls.items()):
             own = self._lessor.get(lease) if lease in self._lessor else None
+            # Guard: test_deferred_check_only_extends_leases_from_before_the_promotion
             if own and own.grant_index <= self.state.unchecked_leases_index and own.ttl < ttl:
                 self._set_lease(lease, ttl)
 

@@ -247,6 +247,7 @@ class Wal:
         size = 0
         for span in spans[position:]:
             if span.first_index > last or size >= self._limits.read_bytes:
+                # Guard: test_read_committed_returns_current_entries_and_no_replaced_ones
                 last = min(last, span.first_index - 1)  # any later ones were replaced
                 break
             size += span.end - span.start
@@ -801,6 +802,7 @@ def _read_segment(path: Path) -> bytes:
     Every byte is read, because recovery truncates the tail. Raises OSError.
     """
     with path.open("rb") as file:
+        # Guard (st_size -> 0): test_member_survives_the_faults_of_past_bugs[optional-calls]
         size = os.fstat(file.fileno()).st_size
         end = 0
         while end + _FRAME_HEADER.size <= size:

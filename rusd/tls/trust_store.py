@@ -56,6 +56,7 @@ class TrustStore:
         }
         self._current = current
         self._update_problems()
+        # Guard: tls/test_trust_store.py
         return [*current, *self._renewals]
 
     def problems(self) -> list[str]:
@@ -124,7 +125,9 @@ def _renews(new: x509.Certificate, old: x509.Certificate) -> bool:
             basic is not None
             and basic.ca
             and new.subject == old.subject
+            # Guard: tls/test_trust_store.py
             and new.public_key() == old.public_key()
+            # Guard: tls/test_trust_store.py
             and _constraints(new) == _constraints(old)
         )
     except CERTIFICATE_PARSE_ERRORS:

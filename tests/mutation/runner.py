@@ -1,61 +1,87 @@
-"""Runs tests on a copy of the source, with one mutation at a time."""
+"""Runs tests on copies of the repository, each with one mutant at a time."""
 
 import os
 import re
 import shutil
+import signal
 import subprocess
 import sys
-from collections.abc import Iterable, Mapping
+import tempfile
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from importlib.util import cache_from_source
 from pathlib import Path
+from queue import SimpleQueue
 from typing import Final
 
 import pytest
 
-from tests.mutation.mutations import SourceMutation
+from tests.mutation.operators import ROOT, Mutant
 
-ROOT: Final = Path(__file__).parents[2]
+Stages = Sequence[Sequence[str]]
+"""Lists of node IDs. Each is one run of pytest, and the first failure ends them all."""
+
 _TEST_TIMEOUT_S: Final = 150
+_FAILURE: Final = re.compile(r"^(?:FAILED|ERROR) (\S+?)(?:\[.*)?(?: - .*)?$", re.MULTILINE)
 
 
-def run(mutations: Mapping[str, SourceMutation], copy: Path) -> bool:
-    """Returns whether the control passes and every mutation is caught. Prints a line for each.
+class ControlError(Exception):
+    """Tests fail without a mutant, or pytest could not run them."""
 
-    The source is copied into the empty directory `copy`; the checkout is never modified.
+
+@contextmanager
+def copy_of(root: Path) -> Iterator[Path]:
+    """Copies the files that git tracks or would add. Mutants never touch the checkout."""
+    listing = ["git", "ls-files", "--cached", "--others", "--exclude-standard"]
+    with tempfile.TemporaryDirectory(prefix="rusd-mutation-") as directory:
+        copy = Path(directory, "repository")
+        for name in subprocess.check_output(listing, cwd=root, text=True).splitlines():
+            if (root / name).exists():  # git also lists deleted files
+                (copy / name).parent.mkdir(parents=True, exist_ok=True)
+                shutil.copy2(root / name, copy / name)
+        yield copy
+
+
+def find_survivors(plan: Mapping[Mutant, Stages], root: Path = ROOT) -> list[Mutant]:
+    """Returns the mutants with which all their tests pass. Prints a line for each mutant.
+
+    Raises ControlError if a test that killed a mutant also fails without it.
     """
-    compiled = shutil.ignore_patterns("*.so", "__pycache__")
-    for name in ("rusd", "tests", "benchmarks", "cluster"):
-        shutil.copytree(ROOT / name, copy / name, ignore=compiled)
-    shutil.copy(ROOT / "pyproject.toml", copy)
+    worker_count = os.cpu_count() or 1
+    idle_copies: SimpleQueue[Path] = SimpleQueue()
 
-    control = _pytest(copy, sorted({test for each in mutations.values() for test in each.tests}))
-    if control.returncode != pytest.ExitCode.OK:
-        print(f"{control.stdout}\nThe control run failed: these tests fail without a mutation.")
-        return False
-    print(f"control: {control.stdout.splitlines()[-1]}", flush=True)
+    def find_killer(mutant: Mutant) -> str | None:
+        copy = idle_copies.get()
+        try:
+            with _applied(copy, mutant):
+                failures = (_first_failure(copy, tests) for tests in plan[mutant] if tests)
+                killer = next(filter(None, failures), None)
+        finally:
+            idle_copies.put(copy)
+        print(f"killed    {mutant}  by {killer}" if killer else f"SURVIVED  {mutant}", flush=True)
+        return killer
 
-    survivors = [name for name, each in mutations.items() if not _is_caught(copy, name, each)]
-    print(f"{len(mutations) - len(survivors)} of {len(mutations)} mutations caught")
-    return not survivors
+    with copy_of(root) as original, ThreadPoolExecutor(worker_count) as workers:
+        for number in range(worker_count):
+            idle_copies.put(shutil.copytree(original, original.with_name(str(number))))
+        killers = dict(zip(plan, workers.map(find_killer, plan), strict=True))
+        control = sorted({each for each in killers.values() if each and each.startswith("tests/")})
+        print(f"Running the {len(control)} tests that failed, without mutants", flush=True)
+        if control and (failure := _first_failure(original, control)):
+            raise ControlError(f"{failure} also fails without a mutant")
+    return [mutant for mutant, killer in killers.items() if killer is None]
 
 
-def _is_caught(copy: Path, name: str, mutation: SourceMutation) -> bool:
-    """Returns whether a test fails with the mutation. A collection or setup error does
-    not count.
-    """
-    path = copy / "rusd" / mutation.file
+@contextmanager
+def _applied(copy: Path, mutant: Mutant) -> Iterator[None]:
+    path = copy / mutant.path
     original = path.read_text()
-    _write_source(path, mutation.apply(original))
+    _write_source(path, mutant.apply(original))
     try:
-        result = _pytest(copy, mutation.tests)
+        yield
     finally:
         _write_source(path, original)
-    failed = re.search(r"^FAILED (\S+)", result.stdout, re.MULTILINE)
-    if failed:
-        print(f"caught    {name}: {failed[1]}", flush=True)
-    else:
-        print(f"SURVIVED  {name}: {result.stdout.splitlines()[-1]}", flush=True)
-    return failed is not None
 
 
 def _write_source(path: Path, text: str) -> None:
@@ -64,14 +90,31 @@ def _write_source(path: Path, text: str) -> None:
     Path(cache_from_source(str(path))).unlink(missing_ok=True)
 
 
-def _pytest(copy: Path, tests: Iterable[str]) -> "subprocess.CompletedProcess[str]":
-    """Runs tests, also soak tests, until the first failure. Their servers import the copy too."""
-    return subprocess.run(
-        [sys.executable, "-m", "pytest", "-xq", "-m", "", f"--timeout={_TEST_TIMEOUT_S}", *tests],
-        cwd=copy,
-        env={**os.environ, "PYTHONPATH": str(copy)},
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        check=False,
-    )
+def _first_failure(copy: Path, tests: Iterable[str]) -> str | None:
+    """Runs tests, also soak tests, and returns the first that fails. Their servers import the copy
+    too. Raises ControlError if pytest finds no test to run.
+    """
+    options = ["-xq", "-n0", "-m", "", "--tb=no", f"--timeout={_TEST_TIMEOUT_S}"]
+    with tempfile.TemporaryDirectory() as scratch, tempfile.TemporaryFile("w+") as output:
+        process = subprocess.Popen(
+            [sys.executable, "-m", "pytest", *options, f"--basetemp={scratch}", *tests],
+            cwd=copy,
+            env={**os.environ, "PYTHONPATH": str(copy), "PYTHONDONTWRITEBYTECODE": ""},
+            stdout=output,
+            stderr=output,
+            start_new_session=True,
+        )
+        status = process.wait()
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)  # members that a failed test left behind
+        output.seek(0)
+        text = output.read()
+    if status == pytest.ExitCode.OK:
+        return None
+    if failure := _FAILURE.search(text):
+        return failure[1]
+    if status in (pytest.ExitCode.USAGE_ERROR, pytest.ExitCode.NO_TESTS_COLLECTED):
+        if "while loading conftest" in text:
+            return "the import of rusd"
+        raise ControlError(text)
+    return f"the exit of pytest with status {status}"

@@ -18,6 +18,7 @@ _SAVE_AND_DIE: Final = signal.SIGXCPU
 """A signal that neither rusd nor the tests use."""
 _SAVE_TIMEOUT_S: Final = 5.0
 """A process that is paused or blocked for this long is killed without its data."""
+_REPORT_FILE: Final = "report.json"
 _real_kill: Final = os.kill
 
 
@@ -54,26 +55,35 @@ def coverage_init(_registry: object, _options: object) -> None:
 def main() -> None:
     """Combines the data of all processes, and prints one row for each package of rusd."""
     data_file = Path(os.environ["COVERAGE_FILE"])
-    report = data_file.with_name("report.json")
     coverage = Coverage(data_suffix=False)
     coverage.combine()
     coverage.save()
-    coverage.json_report(outfile=str(report))
-    packages: defaultdict[str, Counter[str]] = defaultdict(Counter)
-    for path, file in sorted(json.loads(report.read_text())["files"].items()):
-        counts = {name: n for name, n in file["summary"].items() if isinstance(n, int)}
-        packages["/".join(Path(path).parent.parts[:2])].update(counts)
-    packages["total"] = sum(packages.values(), Counter())
+    coverage.json_report(outfile=str(data_file.with_name(_REPORT_FILE)))
     print(f"{'package':20}{'lines':>20}{'branches':>20}")
-    for package, counts in packages.items():
-        lines = _share(counts["covered_lines"], counts["num_statements"])
-        branches = _share(counts["covered_branches"], counts["num_branches"])
+    for package, (lines, branches) in coverage_by_package(data_file).items():
         print(f"{package:20}{lines:>20}{branches:>20}")
     print(f"By file: coverage report --show-missing --data-file={data_file}")
 
 
+def coverage_by_package(data_file: Path) -> dict[str, tuple[str, str]]:
+    """Returns the covered shares of lines and of branches as text, from the report of `main`."""
+    report = json.loads(data_file.with_name(_REPORT_FILE).read_text())
+    packages: defaultdict[str, Counter[str]] = defaultdict(Counter)
+    for path, file in sorted(report["files"].items()):
+        counts = {name: n for name, n in file["summary"].items() if isinstance(n, int)}
+        packages["/".join(Path(path).parent.parts[:2])].update(counts)
+    packages["total"] = sum(packages.values(), Counter())
+    return {
+        package: (
+            _share(counts["covered_lines"], counts["num_statements"]),
+            _share(counts["covered_branches"], counts["num_branches"]),
+        )
+        for package, counts in packages.items()
+    }
+
+
 def _share(covered: int, total: int) -> str:
-    return f"{covered / total:.1%} of {total:6}" if total else "-"
+    return f"{covered / total:.1%} of {total:,}" if total else "-"
 
 
 if __name__ == "__main__":

@@ -215,10 +215,17 @@ SOAK: Final = {
         f"{_WITH_ETCD} python -m pytest -n0 -m soak",
         checks="the tests marked `soak`, including the commands in the documentation",
     ),
-    "mutations": Job(
-        "python -m tests.mutation $MUTATIONS",
+    "mutations/guards": Job(
+        "python -m tests.mutation guards $MUTATIONS",
         build=Build.INTERPRETED,
         checks="that a test fails when a safety guard is disabled",
+    ),
+    # Tracing can make a test time out, so the sample's own control run decides.
+    "mutations/sample": Job(
+        "make coverage PYTEST_ARGS=\"-m 'not (slow or soak)' --ignore=tests/sim\";"
+        " python -m tests.mutation sample $VENV/coverage/data --seed $SEED --record",
+        build=Build.INTERPRETED,
+        checks="branch coverage, and the share of random mutants that the tests kill",
     ),
     "kills/linux": Job(
         f"python -m pytest {_KILL_TESTS} --kills $KILLS",

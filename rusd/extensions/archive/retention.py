@@ -38,9 +38,12 @@ def expired_objects(
     data.
     """
     for base in reversed(bases):
+        # Guard: test_retention_deletes_no_history, test_base_backup_with_an_old_label_is_not_old_by_the_stores_clock
         if max(base.manifest.base.latest_time / 1000, base.manifest_object.info.modified) <= cutoff:
             kept = base.manifest_object
+            # Guard: test_retention_keeps_everything_that_the_recovery_window_needs
             expired = [each.info.name for each in listing.objects if each.last < kept.first]
+            # Guard: test_corrupt_base_backup_does_not_replace_an_older_one
             if not expired or is_intact(base):
                 return expired
     return []
@@ -78,6 +81,7 @@ def merge_segments(
         islice(leftovers.items(), _MAX_MERGES_PER_PASS),
         ((_merge(store, keyring, timeline, group), group) for group in groups),
     ):
+        # Guard: test_merge_deletes_nothing_without_a_valid_replacement
         if merged is not None and not fetch_segments(store, keyring, timeline, merged).error:
             delete([each.info.name for each in covered])
             deleted += len(covered)

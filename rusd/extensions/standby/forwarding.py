@@ -211,6 +211,7 @@ class WriteRouter:
             # The token was accepted before this member knew of the source's latest auth change.
             identify = request.caller.identify
             identity = identify() if identify else request.caller.identity
+            # Guard: test_forwarding_enforces_the_callers_current_permissions
             context.applied.check_permission(request.kind, identity, request.parsed)
         try:
             with monitor.writing_to(member):

@@ -1,0 +1,26 @@
+"""A pytest plugin that tells coverage.py which test runs, and how much CPU time it took."""
+
+import os
+import time
+from collections.abc import Generator
+from pathlib import Path
+
+import pytest
+from coverage import Coverage
+
+
+def costs_file(data_file: Path) -> Path:
+    """Returns the file that has a line `SECONDS NODE_ID` for each test."""
+    return data_file.with_name("costs")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    coverage = Coverage.current()
+    assert coverage is not None, "run pytest with `coverage run`"
+    coverage.switch_context(item.nodeid)
+    started_at = time.process_time()
+    result = yield
+    with costs_file(Path(os.environ["COVERAGE_FILE"])).open("a") as costs:
+        costs.write(f"{time.process_time() - started_at} {item.nodeid}\n")
+    return result
