@@ -8,6 +8,7 @@ from typing import Final
 
 from rusd.api import errors
 from rusd.api.pipeline import Pipeline, Read
+from rusd.mvcc.store.encoding import varint_at
 from rusd.mvcc.store.errors import BackendError
 from rusd.node.read_barrier import ReadScope
 from rusd.pb.rpc_pb2 import RangeRequest
@@ -17,16 +18,53 @@ from rusd.wire.service import AuthIdentity, UnaryCall
 
 _RANGE_PATH: Final = "/etcdserverpb.KV/Range"
 
-# A serialized RangeRequest that has only a key of 1 to 127 bytes is: _KEY_FIELD_TAG, the key's
-# length in one byte, and the key. _SERIALIZABLE_FIELD follows if that option is set too.
-_KEY_FIELD_TAG: Final = 0x0A
-_MAX_KEY_BYTES: Final = 127
-_SERIALIZABLE_FIELD: Final = b"\x38\x01"
+# The tags of a RangeRequest's fields, in the order in which protobuf libraries write them.
+_KEY_TAG: Final = 0x0A
+_LIMIT_TAG: Final = 0x18
+_SERIALIZABLE_TAG: Final = 0x38
 _COUNT_OF_ONE_FIELD: Final = b"\x20\x01"
+_MAX_REQUEST_BYTES: Final = 1024
+"""No memory budget counts a point get while it waits for the barrier, so it must be about as small
+as its stream. Kubernetes' longest keys have under 700 bytes.
+"""
 
 _MAX_SMALL_BYTES: Final = 8 << 10
 _MAX_LARGE_BYTES_PER_BATCH: Final = 4 << 20
 """The total of the values over `_MAX_SMALL_BYTES` that a batch returns without a reservation."""
+
+# The results of `classify_range`. They are plain integers, which compiled code need not look up.
+OTHER_RANGE: Final = 0
+LINEARIZABLE_GET: Final = 1
+SERIALIZABLE_GET: Final = 2
+
+
+def classify_range(message: bytes) -> int:
+    """Returns which kind of point get a serialized RangeRequest is, or `OTHER_RANGE`.
+
+    A point get has a key, and may have `serializable` and a limit. Kubernetes always sends
+    `limit=1`, which cannot change the response for one key.
+    """
+    size = len(message)
+    try:
+        if size > _MAX_REQUEST_BYTES or message[0] != _KEY_TAG:
+            return OTHER_RANGE
+        key_bytes, position = varint_at(message, 1, 2)
+        position += key_bytes
+        if position < size and message[position] == _LIMIT_TAG:
+            _, position = varint_at(message, position + 1)
+    except IndexError:
+        return OTHER_RANGE
+    if key_bytes and position == size:
+        return LINEARIZABLE_GET
+    if key_bytes and position + 2 == size and message[position] == _SERIALIZABLE_TAG:
+        return SERIALIZABLE_GET if message[position + 1] == 1 else OTHER_RANGE
+    return OTHER_RANGE
+
+
+def key_of(message: bytes) -> bytes:
+    """Returns the key of a serialized point get."""
+    key_bytes, position = varint_at(message, 1)
+    return message[position : position + key_bytes]
 
 
 class PointGets:
@@ -49,15 +87,10 @@ class PointGets:
         linearizable = ready if self._barrier.is_open else []
         others: list[UnaryCall] = []
         for call in calls:
-            message = call[3]
-            size = len(message)
-            if size <= 2 or message[0] != _KEY_FIELD_TAG:
-                others.append(call)
-            elif message[1] == size - 2 <= _MAX_KEY_BYTES:
+            kind = classify_range(call[3])
+            if kind == LINEARIZABLE_GET:
                 linearizable.append(call)
-            elif (
-                0 < message[1] == size - 4 <= _MAX_KEY_BYTES and message[-2:] == _SERIALIZABLE_FIELD
-            ):
+            elif kind == SERIALIZABLE_GET:
                 ready.append(call)
             else:
                 others.append(call)
@@ -85,7 +118,7 @@ class PointGets:
         large_bytes = 0
         for call in calls:
             client, tag, _, message = call
-            key = message[2 : 2 + message[1]]
+            key = key_of(message)
             encoded_kv = keyspace.get_cached(key)
             if encoded_kv is None and keyspace.is_live(key):
                 if keyspace.disk.is_slow or keyspace.disk.total_s > max_disk_s:
@@ -108,7 +141,7 @@ class PointGets:
             )
 
     def _authorize(self, identity: AuthIdentity | None, message: bytes) -> None:
-        self._auth_store.check(identity, READ, message[2 : 2 + message[1]], b"")
+        self._auth_store.check(identity, READ, key_of(message), b"")
 
     def _is_small(self, request: RangeRequest) -> bool:
         return self._keyspace.size_of(request.key) <= _MAX_SMALL_BYTES

@@ -81,9 +81,9 @@ async def test_batched_writes_get_individual_results(tmp_path: Path) -> None:
 
 
 async def test_point_read_works_for_every_key_length(tmp_path: Path) -> None:
-    """Point reads of short keys, with or without `serializable`, are recognized without parsing."""
+    """Point reads, with or without `serializable`, are recognized without parsing."""
     async with running(tmp_path, *LIMIT_FLAGS) as member:
-        keys = [b"k" * size for size in (1, 2, 125, 126, 127, 128, 129, 300)]
+        keys = [b"k" * size for size in (1, 2, 125, 126, 127, 128, 129, 300, 1021, 1022)]
         # A key whose bytes look like the fields that follow a key.
         keys += [b"\x38\x01", b"a\x38\x01", b"\x0a\x01a", b"a\x12\x01b"]
         await member.request_all(*(PutRequest(key=key, value=key[:3]) for key in keys))

@@ -1,0 +1,63 @@
+"""The shortcut for point gets, compared with protobuf's parser and with the general path."""
+
+from itertools import product
+from pathlib import Path
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from rusd.api.point_get import (
+    LINEARIZABLE_GET,
+    OTHER_RANGE,
+    SERIALIZABLE_GET,
+    classify_range,
+    key_of,
+)
+from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest
+from tests.support.inprocess_member import running
+
+_LIMITS = (0, 1, 2, 500, 2**63 - 1)
+_KEY_SIZES = (1, 127, 128, 700)
+_FRAGMENTS = st.sampled_from(
+    [b"\x0a", b"\x0a\x01", b"\x0a\x00", b"\x0a\x81\x00", b"\x18", b"\x18\x01", b"\x38", b"\x38\x01"]
+) | st.sampled_from([b"\x00", b"\x01", b"\x02", b"\x12", b"\x20", b"\x80", b"\xff" * 8])
+
+
+@pytest.mark.parametrize(("key_bytes", "limit"), list(product(_KEY_SIZES, _LIMITS)))
+def test_get_of_one_key_takes_the_shortcut(key_bytes: int, limit: int) -> None:
+    key = b"k" * key_bytes
+    for kind in (LINEARIZABLE_GET, SERIALIZABLE_GET):
+        request = RangeRequest(key=key, limit=limit, serializable=kind == SERIALIZABLE_GET)
+        message = request.SerializeToString()
+        assert (classify_range(message), key_of(message)) == (kind, key)
+
+
+def test_large_get_takes_the_path_that_counts_its_memory() -> None:
+    assert classify_range(RangeRequest(key=b"k" * 1022).SerializeToString()) == OTHER_RANGE
+
+
+@settings(max_examples=500)
+@given(st.sampled_from([b"", b"\x0a\x01k"]), st.lists(_FRAGMENTS, max_size=4))
+def test_shortcut_takes_only_what_protobuf_reads_as_a_point_get(
+    start: bytes, fragments: list[bytes]
+) -> None:
+    message = b"".join([start, *fragments])
+    if (kind := classify_range(message)) != OTHER_RANGE:
+        parsed = RangeRequest.FromString(message)
+        assert parsed.key
+        assert parsed.limit >= 0
+        assert parsed == RangeRequest(
+            key=key_of(message), limit=parsed.limit, serializable=kind == SERIALIZABLE_GET
+        )
+
+
+async def test_shortcut_responds_like_a_range_of_that_key(tmp_path: Path) -> None:
+    keys = [name * size for name in (b"a", b"b", b"c") for size in _KEY_SIZES]
+    async with running(tmp_path) as member:
+        await member.request_all(*(PutRequest(key=x, value=x * 20) for x in keys if x < b"c"))
+        await member.request(DeleteRangeRequest(key=b"b", range_end=b"c"))
+        for limit in (*_LIMITS, -1):
+            gets = [RangeRequest(key=key, limit=limit) for key in keys]
+            lists = [RangeRequest(key=key, range_end=key + b"\0", limit=limit) for key in keys]
+            assert await member.request_all(*gets) == await member.request_all(*lists)
