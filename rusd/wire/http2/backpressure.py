@@ -115,10 +115,10 @@ class BackpressureQueue:
         return admitted
 
     def resume_deferred(self) -> None:
-        """Resumes the call that has waited longest to build a large response, if the connection's
-        limits now allow another one.
+        """Resumes the calls that have waited longest to build a large response, as far as the
+        connection's limits allow. Those that are small after all then share a socket write.
         """
-        if self.deferred_calls and self._has_build_capacity():
+        while self.deferred_calls and self._has_build_capacity():
             stream_id = next(iter(self.deferred_calls))
             self._large_response_stream_ids.add(stream_id)
             self.deferred_calls.pop(stream_id)()

@@ -5,6 +5,7 @@ iteration.
 import asyncio
 import gzip
 import time
+from functools import partial
 
 from rusd.wire.http2 import frames
 from rusd.wire.http2.frames import ErrorCode
@@ -89,6 +90,22 @@ async def test_large_responses_are_built_as_client_reads() -> None:
     assert all(found[each][1] == prefixed(bytes(90_000)) for each in ids[:-2])
     assert len(built) == len(ids) - 2
     assert memory.calls.streams.is_idle
+
+
+async def test_deferred_calls_with_small_responses_resume_together() -> None:
+    memory = InMemoryConnection()
+    calls = memory.calls
+    ids = range(1, 201, 2)
+    await memory.feed(b"".join(memory.call(each, method="Hold") for each in ids))
+    building = [each for each in ids if calls.may_build_large_response(each)]
+    assert len(building) == ServerLimits().max_concurrent_large_responses
+    for each in ids[len(building) :]:
+        calls.defer(each, partial(calls.reply, each, b"small"))
+    for each in building:
+        calls.reply(each, b"small")
+    await run_pending()
+    assert parse_responses(bytes(memory.transport.written)).keys() >= set(ids)
+    assert calls.streams.is_idle
 
 
 async def test_held_calls_stay_charged_to_connection_window() -> None:
