@@ -134,6 +134,8 @@ class Engine:
         options.create_missing_column_families(True)  # noqa: FBT003
         # After a crash, all column families must be at the same applied index.
         options.set_atomic_flush(True)
+        # Closing the last iterator over replaced files would otherwise delete them on the loop.
+        options.set_avoid_unnecessary_blocking_io(True)
         options.set_max_manifest_file_size(_MAX_MANIFEST_BYTES)
         options.set_keep_log_file_num(2)
         options.set_max_log_file_size(8 * _MIB)

@@ -237,6 +237,31 @@ def test_defragmentation_reclaims_rows_that_a_read_pinned(engine: Engine, has_en
     wait_for(lambda: engine.size() < before / 2, 10, "the space of the deleted rows")
 
 
+def test_closing_a_scan_leaves_the_deletion_of_replaced_files_to_a_thread(engine: Engine) -> None:
+    for _ in range(2):
+        write_batch(engine.tables, 0)
+        engine.flush()
+    replaced = set(engine.path.glob("*.sst"))
+    rows = scan(engine.tables.latest, b"", None)
+    engine.compact()
+    pinned = {file for file in replaced if file.exists()}
+    # RocksDB's log starts each line with the time and the thread. The first is from this thread.
+    log = engine.path / "LOG"
+    own_thread = log.read_text().split()[1]
+
+    def deleting_threads() -> list[str]:
+        engine.tables.write(new_batch())
+        engine.flush()  # also flushes the log
+        lines = log.read_text().splitlines()
+        return [line.split()[1] for line in lines if "table_file_deletion" in line]
+
+    before = len(deleting_threads())
+    del rows
+    wait_for(lambda: len(deleting_threads()) > before, 30, "the deletion of the replaced files")
+    assert any(not file.exists() for file in pinned)
+    assert own_thread not in deleting_threads()[before:]
+
+
 def test_defragmentation_skips_files_without_deleted_rows(engine: Engine) -> None:
     """This matters because a member near its quota defragments repeatedly."""
     write_batch(engine.tables, 0)
