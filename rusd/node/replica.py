@@ -57,7 +57,7 @@ from rusd.runtime.memory_plan import plan_memory
 from rusd.runtime.steps import LoopShare, Steps
 from rusd.runtime.tasks import run_steps
 from rusd.statemachine.alarms import ActiveAlarm
-from rusd.statemachine.entry import read_batch_header, writes_only_keys
+from rusd.statemachine.entry import writes_only_keys
 from rusd.storage.errors import WalDiskFullError
 from rusd.storage.wal import Wal
 
@@ -66,11 +66,6 @@ _URGENT_ENTRY_BYTES: Final = 8 << 10
 
 LOOP_LAG_BUCKETS_S: Final = exponential_buckets(0.0005, 2, 13)
 """The histogram buckets for event loop lag."""
-
-_MAX_COMMIT_DELAY_S: Final = 0.001
-"""The maximum delay in sending a new commit index to a follower that has no client waiting
-for it.
-"""
 
 _MAX_INSPECTED_ENTRIES: Final = 256
 
@@ -209,12 +204,6 @@ class Replica:
         """All unapplied entries up to this index are known to write only keys."""
         self._large_entry_task: asyncio.Task[None] | None = None
         """The task that applies a large entry in steps. Later entries wait for it."""
-        self._delayed_commits: dict[int, Message] = {}
-        """The empty APPEND messages that only announce a new commit index and are held back
-        briefly, by follower ID. See `_delay_commits`.
-        """
-        self._commits_delayed_since = 0.0
-        self._is_delay_timer_set = False
         self._staged_snapshot: StagedSnapshot | None = None
         self._running = self._run_requested = self._is_installing_snapshot = False
         self._next_slice_scheduled = False
@@ -514,9 +503,8 @@ class Replica:
         """Sends the messages of one `Ready`, starts its writes, and queues its committed
         entries.
         """
-        messages = self._delay_commits(ready) if ready.committed else ready.messages
-        if messages:
-            self._send(messages)
+        if ready.messages:
+            self._send(ready.messages)
         if ready.snapshot is not None:
             self._install_snapshot(ready)
             return
@@ -557,55 +545,7 @@ class Replica:
         self._synced_messages += ready.messages_after_sync
         self._run_requested = True
 
-    def _delay_commits(self, ready: Ready) -> Sequence[Message]:
-        """Returns the messages of `ready` to send now, and briefly holds back empty APPENDs that
-        only announce a new commit index.
-
-        The next APPEND is likely to carry that index anyway. A follower that proposed one of the
-        committed entries gets it immediately, because its clients are waiting.
-        """
-        messages = ready.messages
-        if not messages or not all(map(_is_commit_only, messages)):
-            return messages
-        proposers = {read_batch_header(entry.data)[0] for entry in ready.committed}
-        if any(entry.kind != EntryKind.NORMAL for entry in ready.committed):
-            return messages
-        if not self._delayed_commits:
-            self._commits_delayed_since = self._now()
-            if not self._is_delay_timer_set:
-                self._is_delay_timer_set = True
-                self.loop.call_later(_MAX_COMMIT_DELAY_S, self._on_delay_timer)
-        self._delayed_commits.update(
-            (each.to, each) for each in messages if each.to not in proposers
-        )
-        return [each for each in messages if each.to in proposers]
-
-    def _on_delay_timer(self) -> None:
-        self._is_delay_timer_set = False
-        if (
-            self._delayed_commits
-            and self._now() - self._commits_delayed_since < _MAX_COMMIT_DELAY_S
-        ):
-            # An append carried the commit index that this timer was set for; a newer one waits.
-            self._is_delay_timer_set = True
-            self.loop.call_later(_MAX_COMMIT_DELAY_S, self._on_delay_timer)
-        else:
-            self._send_delayed_commits()
-
-    def _send_delayed_commits(self) -> None:
-        """Sends the held-back commit index announcements that no later APPEND has made
-        redundant.
-        """
-        delayed = self._delayed_commits
-        self._delayed_commits = {}
-        if delayed and not self._stopped:
-            self._network.send(list(delayed.values()))
-
     def _send(self, messages: Sequence[Message]) -> None:
-        if self._delayed_commits:
-            for message in messages:
-                if message.kind == MessageKind.APPEND:
-                    self._delayed_commits.pop(message.to, None)
         for message in messages:
             if message.kind == MessageKind.SNAPSHOT:
                 self._network.send_snapshot(message)
@@ -829,7 +769,3 @@ class Replica:
             self.log.info(f"raft.node: {raw.id:x} {event} at term {raw.term}")
         for callback in self.on_leader_change:
             callback()
-
-
-def _is_commit_only(message: Message) -> bool:
-    return message.kind == MessageKind.APPEND and not message.entries

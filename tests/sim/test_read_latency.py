@@ -1,4 +1,4 @@
-"""Counts the round trips and messages of linearizable reads, in simulated time."""
+"""Counts the round trips and messages of linearizable reads and of commits, in simulated time."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -72,6 +72,25 @@ def test_reads_beside_writes_take_the_minimum_of_round_trips(
             print(f"{member.name}: median {median:.2f}, worst {worst:.2f} round trips")
             assert 0.99 * minimum < median < 1.05 * minimum
             assert worst < 1.1 * minimum
+
+
+def test_follower_applies_an_entry_half_a_round_trip_after_the_leader() -> None:
+    """Its watchers wait for that, although it has proposed nothing."""
+    round_trip_s = 0.002
+    with running_cluster(3, round_trip_s) as testbed:
+        leader, follower = testbed.leader_and_follower()
+        applied_at: dict[str, list[float]] = {leader.name: [], follower.name: []}
+
+        def record(name: str) -> None:
+            applied_at[name].append(testbed.world.now)
+
+        for member in (leader, follower):
+            member.opened.consensus.replica.on_applied_index.append(partial(record, member.name))
+        for _ in range(21):
+            testbed.write(leader.name)
+            testbed.sleep(0.2)
+        delays_s = sorted(late - early for early, late in zip(*applied_at.values(), strict=True))
+        assert delays_s[len(delays_s) // 2] < 0.6 * round_trip_s
 
 
 @pytest.mark.parametrize(("round_trip_s", "max_rounds"), [(0.0005, 11), (0.1, 200)])
