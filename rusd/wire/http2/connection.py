@@ -224,13 +224,13 @@ class Http2Connection:
                 if call is None:
                     pass
                 elif call.state == HEADERS_RECEIVED:
-                    head = call.route[0]
-                    batch = call.route[1]
+                    head = call.route.head
+                    batch = call.route.batch
                     if (
                         flags == END_STREAM
                         and batch is not None
                         and length >= MESSAGE_PREFIX_BYTES
-                        and (head[4] is None or head[4] == length)
+                        and (head.content_length is None or head.content_length == length)
                     ):
                         message = length - MESSAGE_PREFIX_BYTES
                         announced = read_u32(buffer, start + 1)
@@ -263,13 +263,12 @@ class Http2Connection:
                     route = self._header_decoder.decode(block)
                     budget -= length >> 6
                     calls.count_header_block(length)
-                if route[1] is not None:
+                if route.batch is not None:
                     streams.last_stream_id = stream_id
                     call = open_calls[stream_id] = OpenCall(route, HEADERS_RECEIVED)
                     free_streams -= 1
                     calls.last_route = route
-                    head = route[0]  # by position, which is faster (decision 0006)
-                    if (timeout_s := head[2]) is not None:
+                    if (timeout_s := route.head.timeout) is not None:
                         calls.set_deadline(self._last_received_at + timeout_s, call)
                 else:
                     self._open_stream(stream_id, route, end_stream=False)

@@ -1,12 +1,11 @@
 """Maps request headers to a gRPC method, or to an error response.
 
-Each distinct header list is validated (RFC 9113 section 8) and resolved once, then cached.
+Headers are validated as RFC 9113 section 8 requires.
 """
 
 import re
 from collections.abc import Mapping, Sequence
-from types import MappingProxyType
-from typing import Final, NamedTuple
+from typing import Final
 
 from rusd.wire.grpc import Code, Status, parse_timeout
 from rusd.wire.http2.frames import ErrorCode, Http2StreamError
@@ -20,62 +19,83 @@ from rusd.wire.http2.responses import (
 from rusd.wire.limits import ServerLimits
 from rusd.wire.service import ANY_PATH, RequestHeaders, StreamMethod, UnaryCall
 
-HeaderField = tuple[bytes, bytes]
-
-FIELD_OVERHEAD_BYTES: Final = 32
+_FIELD_OVERHEAD_BYTES: Final = 32
 """Per-field overhead in the size of a header list and of HPACK's table (RFC 7541 section 4.1)."""
-TIMEOUT_HEADER: Final = b"grpc-timeout"
 
-_is_valid_name = re.compile(rb"[!#$%&'*+\-.^_`|~0-9a-z]+").fullmatch
+_is_valid_name: Final = re.compile(rb"[!#$%&'*+\-.^_`|~0-9a-z]+").fullmatch
 # Section 8.2.1: no NUL, CR, LF anywhere; no space or tab at either end.
-_is_valid_value = re.compile(rb"(?:[^\0\r\n\t ](?:[^\0\r\n]*[^\0\r\n\t ])?)?").fullmatch
+_is_valid_value: Final = re.compile(rb"(?:[^\0\r\n\t ](?:[^\0\r\n]*[^\0\r\n\t ])?)?").fullmatch
 
 _CONNECTION_SPECIFIC_HEADERS: Final = frozenset(
     (b"connection", b"proxy-connection", b"keep-alive", b"transfer-encoding", b"upgrade")
 )
 _PSEUDO_HEADERS: Final = frozenset((b":method", b":scheme", b":path", b":authority"))
-_REQUIRED_PSEUDO_HEADERS: Final = frozenset((b":method", b":scheme", b":path"))
-_NO_METADATA: Final[Mapping[bytes, bytes]] = MappingProxyType({})
+_GRPC_CONTENT_TYPE: Final = b"application/grpc"
 
 
-class RouteResult(NamedTuple):
+class HeaderField:
+    """A header's name and value. It is validated once, however often a client refers to it."""
+
+    __slots__ = ("is_pseudo", "is_valid", "name", "size_bytes", "value")
+
+    def __init__(self, name: bytes, value: bytes) -> None:
+        self.name = name
+        self.value = value
+        self.size_bytes = len(name) + len(value) + _FIELD_OVERHEAD_BYTES
+        self.is_pseudo = name in _PSEUDO_HEADERS
+        self.is_valid = (
+            (self.is_pseudo or _is_valid_name(name) is not None)
+            and _is_valid_value(value) is not None
+            and name not in _CONNECTION_SPECIFIC_HEADERS
+        )
+        """Whether section 8.2 allows it in a request."""
+
+
+class RouteResult:
     """The result of routing a request's headers: a unary method, a streaming method, or a
-    rejection.
+    rejection. Calls may share it, so it must not be changed.
     """
 
-    head: RequestHeaders
-    batch: list[UnaryCall] | None = None
-    """If the request calls a unary method, that method's dispatch queue, to which the call is
-    appended once it is fully received. Otherwise None.
-    """
-    method: StreamMethod | None = None
-    rejection: bytes | None = None
-    """For a rejected request, the encoded headers of the error response. Empty if the request is
-    malformed, in which case its stream is reset.
-    """
+    __slots__ = ("batch", "head", "method", "rejection")
+
+    def __init__(
+        self,
+        head: RequestHeaders,
+        batch: list[UnaryCall] | None = None,
+        method: StreamMethod | None = None,
+        rejection: bytes | None = None,
+    ) -> None:
+        self.head = head
+        self.batch = batch
+        """If the request calls a unary method, that method's dispatch queue, to which the call is
+        appended once it is fully received. Otherwise None.
+        """
+        self.method = method
+        self.rejection = rejection
+        """For a rejected request, the encoded headers of the error response. Empty if the request
+        is malformed, in which case its stream is reset.
+        """
 
 
 _UNSUPPORTED_MEDIA_TYPE: Final = encode_header_field(b":status", b"415") + encode_header_field(
     b"content-type", b"application/grpc"
 )
-_EMPTY_HEADERS: Final = RequestHeaders(b"", _NO_METADATA)
+_EMPTY_HEADERS: Final = RequestHeaders(b"", {})
 
 
 HEADERS_TOO_LARGE: Final = encode_http_error(b"431")
-_MAX_CACHE_BYTES: Final = 2 << 20
-"""The size of the header lists that a router caches: about 4,000 ordinary ones."""
 
 
 def header_list_bytes(fields: list[HeaderField]) -> int:
     """Returns the size of a header list, as RFC 9113 section 6.5.2 defines it."""
     size = 0
-    for name, value in fields:
-        size += len(name) + len(value) + FIELD_OVERHEAD_BYTES
+    for field in fields:
+        size += field.size_bytes
     return size
 
 
 class Router:
-    """Routes request headers to methods, with a cache that all connections share."""
+    """Routes request headers to methods."""
 
     def __init__(
         self,
@@ -93,55 +113,53 @@ class Router:
         self._batches = batches
         self._stream_methods = {method.path.encode(): method for method in streams}
         self._services = {path.rsplit(b"/", 1)[0] for path in (*batches, *self._stream_methods)}
-        self._cache: dict[tuple[HeaderField, ...], RouteResult] = {}
-        self._cache_bytes = 0
 
     def route(self, fields: list[HeaderField]) -> RouteResult:
         """Returns the method that a request with the headers `fields` calls, or the error response
-        that rejects it. The caller must remove grpc-timeout first, because it differs per call and
-        would defeat the cache.
+        that rejects it.
         """
-        key = tuple(fields)
-        route = self._cache.get(key)
-        if route is None:
-            size = header_list_bytes(fields)
-            if size > self._max_header_bytes:
-                return RouteResult(_EMPTY_HEADERS, rejection=HEADERS_TOO_LARGE)
-            route = self._resolve(fields)
-            if route.rejection is None:
-                if self._cache_bytes + size > _MAX_CACHE_BYTES:
-                    self._cache.clear()
-                    self._cache_bytes = 0
-                self._cache_bytes += size
-                self._cache[key] = route
-        return route
-
-    def _resolve(self, fields: list[HeaderField]) -> RouteResult:
+        if header_list_bytes(fields) > self._max_header_bytes:
+            return RouteResult(_EMPTY_HEADERS, rejection=HEADERS_TOO_LARGE)
         try:
             pseudo, metadata = validate_headers(fields)
             length = parse_content_length(metadata)
         except Http2StreamError:
             return RouteResult(_EMPTY_HEADERS, rejection=b"")
+        timeout = metadata.pop(b"grpc-timeout", None)
+        try:
+            timeout_s = None if timeout is None else parse_timeout(timeout)
+        except ValueError as error:
+            route = self._resolve(pseudo, metadata, None, length)
+            status = encode_trailers_only(Status(Code.INTERNAL, str(error)))
+            return RouteResult(route.head, rejection=route.rejection or status)
+        return self._resolve(pseudo, metadata, timeout_s, length)
+
+    def _resolve(
+        self,
+        pseudo: dict[bytes, bytes],
+        metadata: dict[bytes, bytes],
+        timeout_s: float | None,
+        length: int | None,
+    ) -> RouteResult:
         path = pseudo[b":path"]
-        metadata.pop(TIMEOUT_HEADER, None)
         encoding = metadata.get(b"grpc-encoding", b"identity")
         content_type = metadata.get(b"content-type", b"")
-        if self._plain_http_method is not None and not (
-            pseudo[b":method"] == b"POST" and _is_grpc(content_type)
-        ):
-            head = RequestHeaders(path, MappingProxyType(pseudo | metadata), content_length=length)
+        is_post = pseudo[b":method"] == b"POST"
+        is_grpc = content_type == _GRPC_CONTENT_TYPE or _is_grpc(content_type)
+        if self._plain_http_method is not None and not (is_post and is_grpc):
+            head = RequestHeaders(path, pseudo | metadata, timeout_s, content_length=length)
             return RouteResult(head, method=self._plain_http_method)
-        head = RequestHeaders(path, MappingProxyType(metadata), None, encoding, length)
-        if pseudo[b":method"] != b"POST":
+        head = RequestHeaders(path, metadata, timeout_s, encoding, length)
+        if not is_post:
             return RouteResult(head, rejection=encode_http_error(b"405"))
-        if not _is_grpc(content_type):
+        if not is_grpc:
             text = f'invalid gRPC request content-type "{content_type.decode("latin-1")}"'
             status = encode_trailers(Status(Code.INVALID_ARGUMENT, text))
             return RouteResult(head, rejection=_UNSUPPORTED_MEDIA_TYPE + status)
         batch = self._batches.get(path)
         method = self._stream_methods.get(path)
         if batch is None and method is None:
-            head = RequestHeaders(ANY_PATH.encode(), _NO_METADATA)  # calls are counted by path
+            head = RequestHeaders(ANY_PATH.encode(), {}, timeout_s)  # calls are counted by path
             method = self._stream_methods.get(head.path)
         if batch is None and method is None:
             return RouteResult(head, rejection=self._unknown_method_response(path))
@@ -166,7 +184,7 @@ class Router:
 
 
 def _is_grpc(content_type: bytes) -> bool:
-    base = b"application/grpc"
+    base = _GRPC_CONTENT_TYPE
     kind = content_type.lower()
     return kind.startswith(base) and kind[len(base) : len(base) + 1] in (b"", b"+", b";")
 
@@ -194,49 +212,26 @@ def validate_headers(fields: list[HeaderField]) -> tuple[dict[bytes, bytes], dic
     """
     pseudo: dict[bytes, bytes] = {}
     regular: dict[bytes, bytes] = {}
-    for name, value in fields:
-        if not _is_valid_value(value):
-            raise _malformed("forbidden character in a field value")
-        if name.startswith(b":"):
-            if regular:
-                raise _malformed("pseudo-header field after a regular one")
-            if name not in _PSEUDO_HEADERS or name in pseudo:
-                raise _malformed("unknown or repeated pseudo-header field")
+    for field in fields:
+        name = field.name
+        value = field.value
+        if not field.is_valid or (name == b"te" and value.lower() != b"trailers"):
+            raise _malformed("forbidden field, or forbidden character in a field")
+        if field.is_pseudo:
+            if regular or name in pseudo:
+                raise _malformed("misplaced or repeated pseudo-header field")
             pseudo[name] = value
-            continue
-        if not _is_valid_name(name):
-            raise _malformed("forbidden character in a field name")
-        if name in _CONNECTION_SPECIFIC_HEADERS or (name == b"te" and value.lower() != b"trailers"):
-            raise _malformed("connection-specific field")
-        if name == b"content-length" and regular.get(name, value) != value:
+        elif name not in regular:
+            regular[name] = value
+        elif name == b"content-length" and regular[name] != value:
             raise _malformed("two values of content-length")
-        regular.setdefault(name, value)
-    if not pseudo.keys() >= _REQUIRED_PSEUDO_HEADERS or not pseudo[b":path"]:
+    if b":method" not in pseudo or b":scheme" not in pseudo or not pseudo.get(b":path"):
         raise _malformed("missing pseudo-header field")
     return pseudo, regular
 
 
 def validate_trailers(fields: list[HeaderField]) -> None:
     """Raises Http2StreamError if a request's trailers are malformed (RFC 9113 section 8.1)."""
-    for name, value in fields:
-        if not _is_valid_name(name) or not _is_valid_value(value):
-            raise _malformed("pseudo-header field or forbidden character in trailers")
-        if name in _CONNECTION_SPECIFIC_HEADERS:
-            raise _malformed("connection-specific field")
-
-
-def with_timeout(route: RouteResult, timeout: bytes) -> RouteResult:
-    """Returns a copy of the routing result `route` whose request headers carry the grpc-timeout
-    value `timeout`. Returns a rejection if the value is malformed.
-    """
-    head, batch, method, rejection = route
-    if rejection is not None:
-        return route
-    try:
-        seconds = parse_timeout(timeout)
-    except ValueError as error:
-        return RouteResult(head, rejection=encode_trailers_only(Status(Code.INTERNAL, str(error))))
-    path, metadata, _, encoding, content_length = head
-    return RouteResult(
-        RequestHeaders(path, metadata, seconds, encoding, content_length), batch, method
-    )
+    for field in fields:
+        if field.is_pseudo or not field.is_valid:
+            raise _malformed("pseudo-header field or forbidden field in trailers")

@@ -1,4 +1,4 @@
-"""The fast HPACK decoder and its caches, compared with the `hpack` library."""
+"""The HPACK decoder and its cache, compared with the `hpack` library."""
 
 import random
 import tracemalloc
@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from rusd.wire.http2.frames import ErrorCode, Http2ConnectionError
 from rusd.wire.http2.hpack import HeaderDecoder
-from rusd.wire.http2.router import Router
+from rusd.wire.http2.router import HeaderField, Router
 from rusd.wire.limits import ServerLimits
 from rusd.wire.service import UnaryCall
 
@@ -30,6 +30,10 @@ def decoder() -> HeaderDecoder:
     return HeaderDecoder(Router({b"/a.B/C": BATCH}, [], ServerLimits()), ServerLimits())
 
 
+def decoded(ours: HeaderDecoder, block: bytes) -> list[tuple[bytes, bytes]]:
+    return [(field.name, field.value) for field in ours.decode_fields(block)]
+
+
 names = st.sampled_from(["a", "b", "grpc-timeout", ":path", "user-agent", "x" * 200])
 values = st.text(st.characters(codec="ascii"), max_size=200)
 blocks = st.lists(st.lists(st.tuples(names, values, st.booleans()), max_size=6), max_size=12)
@@ -47,7 +51,7 @@ def test_decoder_agrees_with_hpack_library(
         if index < len(sizes):
             encoder.header_table_size = sizes[index]
         block = encoder.encode(fields, huffman=huffman)
-        assert ours.decode_fields(block) == [tuple(f) for f in theirs.decode(block, raw=True)]
+        assert decoded(ours, block) == [tuple(f) for f in theirs.decode(block, raw=True)]
 
 
 @settings(deadline=None, max_examples=300)
@@ -63,7 +67,7 @@ def test_decoder_rejects_what_hpack_library_rejects(junk: list[bytes]) -> None:
                 ours.decode_fields(block)
             assert error.value.code == ErrorCode.COMPRESSION_ERROR
             return
-        assert ours.decode_fields(block) == expected
+        assert decoded(ours, block) == expected
 
 
 def test_repeated_block_uses_cached_route() -> None:
@@ -77,21 +81,56 @@ def test_repeated_block_uses_cached_route() -> None:
     assert route.batch is BATCH
 
 
-def test_calls_with_different_timeouts_share_metadata() -> None:
-    """grpc-go inserts a new grpc-timeout into the table with every call, evicting old entries."""
+def test_call_with_unique_headers_decodes_and_validates_only_those() -> None:
+    """grpc-go sends a new timeout with each call, and Envoy a new request ID."""
     encoder = Encoder()
     ours = decoder()
-    metadata = set()
-    for millis in range(500):
-        fields = [*CALL, ("grpc-timeout", f"{4000 + millis}m"), ("hasleader", "true")]
-        metadata.add(id(ours.decode(encoder.encode(fields)).head.metadata))
-    assert len(metadata) == 1
+    seen: list[HeaderField] = []
+    for number in range(20):
+        unique = [("grpc-timeout", f"{4000 + number}m"), ("x-request-id", f"{number:036}")]
+        seen += ours.decode_fields(encoder.encode([*CALL, *unique]))
+    assert len(set(map(id, seen))) == len(CALL) + 2 * 20
 
 
-@pytest.mark.parametrize(
-    ("path", "max_bytes"), [("/a.B/C", 3 << 20), ("/unknown", 50_000)], ids=["served", "rejected"]
-)
-def test_header_caches_are_bounded_in_bytes(path: str, max_bytes: int) -> None:
+@pytest.mark.parametrize("field", [("X", "1"), ("x", "a\nb"), ("x", " 1"), ("upgrade", "h2c")])
+def test_invalid_field_is_rejected_each_time_that_it_is_indexed(field: tuple[str, str]) -> None:
+    encoder = Encoder()
+    ours = decoder()
+    for _ in range(3):
+        assert ours.decode(encoder.encode([*CALL, field])).rejection == b""
+        assert ours.decode(encoder.encode(CALL)).batch is BATCH
+
+
+def test_decoder_agrees_with_hpack_library_on_damaged_blocks() -> None:
+    """Unlike random bytes, these reach long integers, Huffman padding and evictions."""
+    seed = random.randrange(2**32)
+    print(f"seed {seed}")
+    rng = random.Random(seed)
+    for _ in range(300):
+        encoder = Encoder()
+        ours = decoder()
+        theirs = Decoder()
+        for _ in range(20):
+            if rng.random() < 0.2:
+                encoder.header_table_size = rng.choice([0, 40, 200, 4096])
+            values = [rng.randbytes(rng.choice([0, 1, 9, 130])) for _ in range(2)]
+            fields = [(rng.choice([b"a", b"via"]), rng.choice(values)) for _ in range(3)]
+            block = bytearray(encoder.encode(fields, huffman=rng.random() < 0.5))
+            if rng.random() < 0.3:
+                at = rng.choice([0, len(block) - 1, rng.randrange(len(block))])
+                run = bytes([rng.choice([0x3F, 0x7F, 0xFF])]) + b"\x80" * rng.randrange(7) + b"\0"
+                block[at : at + rng.randrange(2)] = rng.choice([b"", rng.randbytes(1), run])
+            try:
+                expected = [tuple(field) for field in theirs.decode(bytes(block), raw=True)]
+            except HPACKError:
+                with pytest.raises(Http2ConnectionError):
+                    ours.decode_fields(bytes(block))
+                break
+            assert decoded(ours, bytes(block)) == expected
+
+
+@pytest.mark.parametrize("path", ["/a.B/C", "/unknown"], ids=["served", "rejected"])
+def test_header_cache_is_bounded_in_bytes(path: str) -> None:
     call = [(name, path if name == ":path" else value, True) for name, value in CALL]
     blocks = [
         Encoder().encode([*call, ("x", f"{index:8000}".replace(" ", "x"), True)], huffman=False)
@@ -106,7 +145,7 @@ def test_header_caches_are_bounded_in_bytes(path: str, max_bytes: int) -> None:
         retained_bytes, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert retained_bytes < max_bytes
+    assert retained_bytes < 50_000
     assert sum(map(len, ours.route_cache)) <= 16 << 10
 
 
