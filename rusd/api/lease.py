@@ -189,14 +189,14 @@ class LeaseService:
             response = time_to_live(self.lessor, request)
         else:
             query = partial(self.renewer.time_to_live, request)
-            response = yield from self._pipeline.wait(call, query)
+            response = yield from self._pipeline.run(call, query)
         if self.auth_store.enabled and response.keys:
             yield from self.authorizer.check_lease_read(call.identity, [response.keys])
         return response
 
     def _list_leases(self, call: Call[LeaseLeasesRequest]) -> Steps[bytes]:
         """Returns a linearizable list of all lease IDs."""
-        ids = yield from self._pipeline.wait(call, self.renewer.list_ids)
+        ids = yield from self._pipeline.run(call, self.renewer.list_ids)
         if self.auth_store.enabled:
             yield from self.authorizer.check_lease_read(call.identity, self._attached_keys(ids))
         body = yield from _encode_lease_list(ids)

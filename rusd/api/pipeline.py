@@ -11,7 +11,7 @@ memory is disconnected.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, Generic, TypeAlias, TypeVar
@@ -42,6 +42,7 @@ from rusd.pb.rpc_pb2 import RangeRequest
 from rusd.runtime.fair_semaphore import FairSemaphore
 from rusd.runtime.log import Logger
 from rusd.runtime.steps import Scheduler, StartOperation, Steps, Task, wait_for
+from rusd.runtime.tasks import BackgroundTasks
 from rusd.statemachine.apply import REQUEST_PARSERS
 from rusd.wire.grpc import Status
 from rusd.wire.memory_budget import (
@@ -58,6 +59,7 @@ from rusd.wire.service import (
 from rusd.wire.streamed_call import StreamedCall
 
 R = TypeVar("R")
+T = TypeVar("T")
 
 Response: TypeAlias = bytes | Message
 """A serialized response, or a message that lacks only the header of the current revision."""
@@ -177,6 +179,7 @@ class Pipeline:
         self.disk_slots = FairSemaphore(MAX_FETCHED_BYTES)
         self.waiting: dict[Call[Any], Task] = {}
         """The calls that have paused and are not finished."""
+        self._tasks = BackgroundTasks()
 
     # The path.
 
@@ -426,6 +429,19 @@ class Pipeline:
         self._reauthorize(call)
         return result
 
+    def run(self, call: Call[R], operation: Callable[[], Awaitable[T]]) -> Steps[T]:
+        """Like `wait`, for a coroutine function. The coroutine outlives a cancelled call."""
+
+        async def report(done: Callable[[T | Exception], None]) -> None:
+            try:
+                result = await operation()
+            except Exception as error:  # `wait` raises it in the call
+                done(error)
+            else:
+                done(result)
+
+        return self.wait(call, lambda done: self._tasks.start(report(done)))
+
     def send(self, call: Call[R], *parts: bytes) -> Steps[None]:
         """Sends a message of a streaming read, and pauses until the next one may be built. The
         client decides how long that takes, so the permissions are checked again.
@@ -451,6 +467,8 @@ class Pipeline:
         """Fails the unfinished calls, whose open reads would keep the database locked."""
         for call in list(self.waiting):
             self._cancel(call, errors.STOPPED)
+        for task in self._tasks:
+            task.cancel()
 
 
 def _log_fields(request: object) -> dict[str, Any]:

@@ -83,15 +83,27 @@ class LeaseRenewer:
         if len(self._queued_renewals) == 1:
             self._tasks.start(self._renew_queued())
 
-    def time_to_live(
-        self,
-        request: LeaseTimeToLiveRequest,
-        done: Callable[[LeaseTimeToLiveResponse | Exception], None],
-    ) -> None:
-        """Queries a lease's remaining TTL. `done` gets the response, without a header, or a
-        TimedOutError.
-        """
-        self._tasks.start(self._time_to_live(request, done))
+    async def time_to_live(self, request: LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse:
+        """Returns a lease's remaining TTL, without a header. Raises TimedOutError."""
+        # Do not request the keys from the leader. This member has them too, and they may be too
+        # many for a peer call.
+        without_keys = LeaseTimeToLiveRequest(ID=request.ID)
+        try:
+            response = LeaseTimeToLiveResponse.FromString(
+                await self._call_leader(
+                    PeerMethod.TIME_TO_LIVE,
+                    without_keys.SerializeToString(),
+                    self._serve_time_to_live,
+                )
+            )
+            if request.keys and response.TTL != _UNKNOWN_LEASE_TTL:
+                await self._reads.confirm(ReadScope.METADATA)
+                response.keys.extend(self._lessor.get(request.ID).keys)
+        except NoSuchLeaseError:
+            return _unknown_lease_response(request.ID)
+        except (*_LEADERSHIP_ERRORS, CorruptError):
+            raise TimedOutError from None
+        return response
 
     async def _renew_queued(self) -> None:
         waiting = self._queued_renewals
@@ -113,34 +125,6 @@ class LeaseRenewer:
         return _unpack_int64s(
             await self._call_leader(PeerMethod.KEEP_ALIVE, body, self._serve_renew)
         )
-
-    async def _time_to_live(
-        self,
-        request: LeaseTimeToLiveRequest,
-        done: Callable[[LeaseTimeToLiveResponse | Exception], None],
-    ) -> None:
-        # Do not request the keys from the leader. This member has them too, and they may be too
-        # many for a peer call.
-        without_keys = LeaseTimeToLiveRequest(ID=request.ID)
-        try:
-            response = LeaseTimeToLiveResponse.FromString(
-                await self._call_leader(
-                    PeerMethod.TIME_TO_LIVE,
-                    without_keys.SerializeToString(),
-                    self._serve_time_to_live,
-                )
-            )
-            if request.keys and response.TTL != _UNKNOWN_LEASE_TTL:
-                await self._reads.confirm(ReadScope.METADATA)
-                response.keys.extend(self._lessor.get(request.ID).keys)
-        except NoSuchLeaseError:
-            done(_unknown_lease_response(request.ID))
-        except (*_LEADERSHIP_ERRORS, CorruptError):
-            done(TimedOutError())
-        except TimedOutError as error:
-            done(error)
-        else:
-            done(response)
 
     async def _call_leader(
         self,

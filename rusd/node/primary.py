@@ -67,12 +67,9 @@ class LocalLeases:
             lease, lambda ttl: done(CorruptError() if ttl == NOT_PRIMARY_TTL else ttl)
         )
 
-    def time_to_live(
-        self,
-        request: LeaseTimeToLiveRequest,
-        done: Callable[[LeaseTimeToLiveResponse | Exception], None],
-    ) -> None:
-        self._renewer.time_to_live(request, done)
+    async def time_to_live(self, request: LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse:
+        return await self._renewer.time_to_live(request)
 
-    def list_ids(self, done: Callable[[list[int] | Exception], None]) -> None:
-        self._barrier.wait(ReadScope.METADATA, lambda error: done(error or self._lessor.ids()))
+    async def list_ids(self) -> list[int]:
+        await self._barrier.confirm(ReadScope.METADATA)
+        return self._lessor.ids()

@@ -91,23 +91,17 @@ class RoleAvailability(Protocol):
 
 
 class PrimaryLeases(Protocol):
-    """Serves lease calls on the leader of whichever cluster is the primary. Each `done` gets the
-    result, or the error that prevented it.
-    """
+    """Serves lease calls on the leader of whichever cluster is the primary."""
 
     @property
     def renewal_rejection(self) -> Status | None:
         """Why this cluster accepts no renewals; None if it does."""
 
     def renew(self, lease: int, done: Callable[[int | Exception], None]) -> None:
-        """Renews a lease. The result is its TTL in seconds, or 0 if it does not exist."""
+        """Renews a lease. `done` gets its TTL in seconds, 0 if it does not exist, or an error."""
 
-    def time_to_live(
-        self,
-        request: LeaseTimeToLiveRequest,
-        done: Callable[[LeaseTimeToLiveResponse | Exception], None],
-    ) -> None:
-        """Queries a lease. The response has no header."""
+    async def time_to_live(self, request: LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse:
+        """Queries a lease. The response has no header. Raises TimedOutError."""
 
-    def list_ids(self, done: Callable[[list[int] | Exception], None]) -> None:
-        """Lists the IDs of all leases."""
+    async def list_ids(self) -> list[int]:
+        """Returns the IDs of all leases. Raises TimedOutError, or like `ReadBarrier.confirm`."""

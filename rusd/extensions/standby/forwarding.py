@@ -7,7 +7,7 @@ write is sent again only after a response that proves that it was not applied.
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Final, TypeVar
 
 from rusd.auth.errors import AuthError
 from rusd.client import errors, methods
@@ -34,6 +34,8 @@ from rusd.statemachine.entry import MEMBER_IDENTITY, EntryRequest, RequestKind
 from rusd.statemachine.standby import StandbyState
 from rusd.wire.grpc import Code, Status
 from rusd.wire.service import Responder
+
+T = TypeVar("T")
 
 MAX_SWITCHOVER_S: Final = 60.0
 """The longest timeout of a switchover, and so the longest that it holds a call."""
@@ -258,7 +260,7 @@ class LeaseRouter:
         self._tasks = BackgroundTasks()
 
     def stop(self) -> None:
-        """Abandons the pending calls, at shutdown."""
+        """Abandons the pending renewals, at shutdown."""
         self._primary_checks.stop()
         for task in self._tasks:
             task.cancel()
@@ -324,42 +326,29 @@ class LeaseRouter:
         for _, done in waiting:
             done(TimedOutError())
 
-    def time_to_live(
-        self,
-        request: rpc.LeaseTimeToLiveRequest,
-        done: Callable[[rpc.LeaseTimeToLiveResponse | Exception], None],
-    ) -> None:
+    async def time_to_live(
+        self, request: rpc.LeaseTimeToLiveRequest
+    ) -> rpc.LeaseTimeToLiveResponse:
         """Queries a lease, like `LeaseRenewer.time_to_live`."""
+        if not self.role.is_standby:
+            return await self._local.time_to_live(request)
+        response = await self._query_source(lambda each: each.call(methods.TIME_TO_LIVE, request))
+        response.ClearField("header")
+        return response
 
-        async def query(member: RemoteMember) -> None:
-            response = await member.call(methods.TIME_TO_LIVE, request)
-            response.ClearField("header")
-            done(response)
-
+    async def list_ids(self) -> list[int]:
+        """Returns the IDs of the primary's leases."""
         if self.role.is_standby:
-            self._tasks.start(self._query_source(query, done))
-        else:
-            self._local.time_to_live(request, done)
+            return sorted(await self._query_source(RemoteMember.lease_ids))
+        await self._reads.confirm(ReadScope.METADATA)
+        return self._context.applied.lessor.ids()
 
-    def list_ids(self, done: Callable[[list[int] | Exception], None]) -> None:
-        """Lists the primary's leases. `done` gets their IDs, or the error that prevented it."""
-
-        async def query(member: RemoteMember) -> None:
-            done(sorted(await member.lease_ids()))
-
-        if self.role.is_standby:
-            self._tasks.start(self._query_source(query, done))
-        else:
-            lessor = self._context.applied.lessor
-            self._reads.wait(ReadScope.METADATA, lambda error: done(error or lessor.ids()))
-
-    async def _query_source(
-        self, query: Callable[[RemoteMember], Awaitable[None]], fail: Callable[[Exception], None]
-    ) -> None:
+    async def _query_source(self, query: Callable[[RemoteMember], Awaitable[T]]) -> T:
+        """Returns the result of `query` on the source. Raises TimedOutError."""
         try:
             await self._reads.confirm(ReadScope.KEYS)
             if (member := _source_for_writes(self._context, self._monitor)) is None:
-                raise TimeoutError
-            await query(member)
+                raise TimedOutError
+            return await query(member)
         except (*EXPECTED_ERRORS, *_UNCONFIRMED_ERRORS):
-            fail(TimedOutError())
+            raise TimedOutError from None
