@@ -8,7 +8,13 @@ from rusd.auth import errors as auth
 from rusd.mvcc.store import errors as mvcc
 from rusd.node import errors as node
 from rusd.statemachine import membership
-from rusd.statemachine.alarms import CorruptError, DiskFullError, FenceRejectedError, NoSpaceError
+from rusd.statemachine.alarms import (
+    CorruptError,
+    DiskFullError,
+    FencedError,
+    FenceRejectedError,
+    NoSpaceError,
+)
 from rusd.statemachine.apply import InternalError
 from rusd.statemachine.lessor import LeaseExistsError, NoSuchLeaseError
 from rusd.wire.grpc import Code, Status
@@ -194,6 +200,7 @@ _STATUS_BY_EXCEPTION: Final[dict[type[Exception], Status]] = {
     NoSpaceError: NO_SPACE,
     DiskFullError: DISK_FULL,
     CorruptError: CORRUPT,
+    FencedError: CORRUPT,
     FenceRejectedError: Status(
         Code.FAILED_PRECONDITION,
         "rusd: this cluster cannot be fenced: it is not the primary, or its role has changed",

@@ -23,7 +23,7 @@ from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import PeerMethod
 from rusd.peers.transport import PeerTransport
 from rusd.runtime.tasks import BackgroundTasks
-from rusd.statemachine.alarms import CorruptError
+from rusd.statemachine.alarms import FencedError
 from rusd.statemachine.lessor import Lessor, NoSuchLeaseError
 
 _INT64_STRUCT: Final = struct.Struct(">q")
@@ -101,7 +101,7 @@ class LeaseRenewer:
                 response.keys.extend(self._lessor.get(request.ID).keys)
         except NoSuchLeaseError:
             return _unknown_lease_response(request.ID)
-        except (*_LEADERSHIP_ERRORS, CorruptError):
+        except (*_LEADERSHIP_ERRORS, FencedError):
             raise TimedOutError from None
         return response
 

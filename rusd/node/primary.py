@@ -8,7 +8,7 @@ from rusd.node.lease_renewal import NOT_PRIMARY_TTL, LeaseRenewer
 from rusd.node.read_barrier import ReadBarrier, ReadScope
 from rusd.node.role import ClusterRole
 from rusd.pb.rpc_pb2 import LeaseTimeToLiveRequest, LeaseTimeToLiveResponse
-from rusd.statemachine.alarms import CorruptError
+from rusd.statemachine.alarms import FencedError
 from rusd.statemachine.lessor import Lessor
 from rusd.wire.grpc import Code, Status
 
@@ -62,9 +62,9 @@ class LocalLeases:
         self._barrier = barrier
 
     def renew(self, lease: int, done: Callable[[int | Exception], None]) -> None:
-        """Renews a lease. Under a fence, `done` gets CorruptError."""
+        """Renews a lease. Under a fence, `done` gets FencedError."""
         self._renewer.renew(
-            lease, lambda ttl: done(CorruptError() if ttl == NOT_PRIMARY_TTL else ttl)
+            lease, lambda ttl: done(FencedError() if ttl == NOT_PRIMARY_TTL else ttl)
         )
 
     async def time_to_live(self, request: LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse:

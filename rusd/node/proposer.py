@@ -42,7 +42,7 @@ from rusd.raft.confchange import ConfChangeError
 from rusd.raft.message import Entry, EntryKind, ProposalDroppedError
 from rusd.runtime.histogram import BATCH_SIZE_BUCKETS, Histogram
 from rusd.runtime.log import Logger
-from rusd.statemachine.alarms import CorruptError
+from rusd.statemachine.alarms import FencedError
 from rusd.statemachine.apply import PRIMARY_ONLY_KINDS, strip_traceback
 from rusd.statemachine.entry import (
     MEMBER_IDENTITY,
@@ -269,7 +269,7 @@ class Proposer:
         registered router, the write fails as on a fenced cluster.
         """
         if self._route_write is None:
-            self._reject(request.caller, request.tag, CorruptError())
+            self._reject(request.caller, request.tag, FencedError())
         else:
             self._route_write(request)
 

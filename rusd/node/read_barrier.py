@@ -11,7 +11,7 @@ from functools import partial
 from rusd.node.linearizable_read import ReadCallback, ReadIndexBatcher, await_read
 from rusd.node.replica import Replica
 from rusd.node.role import ClusterRole
-from rusd.statemachine.alarms import CorruptError
+from rusd.statemachine.alarms import FencedError
 
 
 class ReadScope(Enum):
@@ -82,7 +82,7 @@ class ReadBarrier:
 
     async def confirm(self, scope: ReadScope) -> None:
         """Waits like `wait`. Raises one of `UNCONFIRMED_READ_ERRORS`, or on a fenced
-        cluster CorruptError.
+        cluster FencedError.
         """
         await await_read(partial(self.wait, scope))
 
@@ -92,6 +92,6 @@ class ReadBarrier:
         if error is not None or is_own:
             done(error)
         elif self._wait_for_primary is None:
-            done(CorruptError())
+            done(FencedError())
         else:
             self._wait_for_primary(done)

@@ -34,6 +34,10 @@ class CorruptError(AlarmError):
     """The CORRUPT alarm is active: requests that change keys or leases are rejected."""
 
 
+class FencedError(AlarmError):
+    """The cluster is fenced. A fence is a CORRUPT alarm, so clients get that alarm's status."""
+
+
 class NotPrimaryError(AlarmError):
     """The cluster does not accept writes: it is a standby, or is fenced."""
 

@@ -29,7 +29,7 @@ from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2 as pb
 from rusd.runtime.backoff import Backoff
 from rusd.runtime.tasks import BackgroundTasks
-from rusd.statemachine.alarms import CorruptError
+from rusd.statemachine.alarms import FencedError
 from rusd.statemachine.entry import MEMBER_IDENTITY, EntryRequest, RequestKind
 from rusd.statemachine.standby import StandbyState
 from rusd.wire.grpc import Code, Status
@@ -64,7 +64,7 @@ _NOT_APPLIED_MESSAGES: Final = (
 """The starts of the errors that prove that the source has not applied a write, and that
 may pass.
 """
-_UNCONFIRMED_ERRORS: Final = (*UNCONFIRMED_READ_ERRORS, CorruptError)
+_UNCONFIRMED_ERRORS: Final = (*UNCONFIRMED_READ_ERRORS, FencedError)
 
 RenewalCallback = Callable[[int | Exception], None]
 
@@ -179,7 +179,7 @@ class WriteRouter:
             if now() - waiting_since > HOLD_TIMEOUT_S and version == role.state.version:
                 break
             await context.wait_until(partial(_has_changed, role, version), pause_s)
-        return self._status_of(CorruptError()) if role.fences() else NOT_FORWARDED
+        return self._status_of(FencedError()) if role.fences() else NOT_FORWARDED
 
     def _rejection(self, request: EntryRequest) -> Status | None:
         if request.kind not in _PATHS:

@@ -12,7 +12,7 @@ from rusd.node.linearizable_read import ReadCallback, release_read
 from rusd.pb import standby_pb2 as pb
 from rusd.runtime.backoff import Backoff
 from rusd.runtime.tasks import BackgroundTasks
-from rusd.statemachine.alarms import CorruptError
+from rusd.statemachine.alarms import FencedError
 
 RETRY_INTERVAL_S: Final = 0.05
 MAX_RETRY_INTERVAL_S: Final = 0.8
@@ -75,7 +75,7 @@ class SourceReads:
                     return None
             pause_s = next(backoff) if role.is_standby else RETRY_INTERVAL_S
             await context.wait_until(lambda: role.is_writable, pause_s)
-        return CorruptError() if role.fences() else ReadTimeoutError()
+        return FencedError() if role.fences() else ReadTimeoutError()
 
     async def _confirm_source(self, timeout_s: float) -> bool:
         """Returns whether this member now has the revision, users and roles that the source has."""
