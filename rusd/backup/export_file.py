@@ -1,16 +1,11 @@
 """Saves a database that no member uses as a snapshot file."""
 
 import hashlib
-from collections.abc import Callable
-from contextlib import AbstractContextManager
 from pathlib import Path
 
 from rusd.backup.download import atomic_output_file
-from rusd.backup.reader import ProgressCallback
+from rusd.backup.reader import ProgressBarFactory
 from rusd.backup.writer import export
-
-ProgressBarFactory = Callable[[str, int], AbstractContextManager[ProgressCallback]]
-"""Starts a progress bar with a label and a total in bytes, and yields its progress callback."""
 
 
 def export_to_file(database: Path, target: Path, progress: ProgressBarFactory) -> None:

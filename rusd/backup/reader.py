@@ -1,6 +1,7 @@
 """Reads a snapshot file: an etcd database, with or without the SHA-256 that a download appends."""
 
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from hashlib import sha256
 from itertools import chain
@@ -24,6 +25,8 @@ from rusd.pb.rpc_pb2 import AlarmMember
 
 ProgressCallback = Callable[[int], None]
 """A progress callback, which is called with the number of bytes processed since its last call."""
+ProgressBarFactory = Callable[[str, int], AbstractContextManager[ProgressCallback]]
+"""Starts a progress bar with a label and a total in bytes, and yields its progress callback."""
 
 _SECTOR_BYTES: Final = 512
 _DIGEST_BYTES: Final = 32

@@ -19,8 +19,8 @@ from tempfile import TemporaryDirectory
 from typing import Final
 
 from rusd.auth.store import AUTH_ENABLED_ROW, ROLE_PREFIX, ROOT, USER_PREFIX
-from rusd.backup.export_file import ProgressBarFactory, export_to_file
-from rusd.backup.reader import ProgressCallback
+from rusd.backup.export_file import export_to_file
+from rusd.backup.reader import ProgressBarFactory, ProgressCallback
 from rusd.backup.wal_replay import replay_wal
 from rusd.mvcc.store.backend import KEY_TABLES, Backend, get, scan_prefix
 from rusd.mvcc.store.consistency import count_totals, totals_mismatch

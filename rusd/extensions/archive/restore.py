@@ -6,7 +6,7 @@ proved, an error says why. All functions do blocking I/O.
 """
 
 import shutil
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, closing, nullcontext
 from dataclasses import dataclass
@@ -19,7 +19,7 @@ from rusd.auth.store import AUTH_ENABLED_ROW, AUTH_REVISION_ROW, ROLE_PREFIX, US
 from rusd.backup import schema
 from rusd.backup.bbolt import BboltError
 from rusd.backup.bbolt.reader import BucketItem, PageVisitor
-from rusd.backup.reader import BackupReader, ProgressCallback
+from rusd.backup.reader import BackupReader, ProgressBarFactory, ProgressCallback
 from rusd.backup.records import RecordBatch
 from rusd.backup.schema import SchemaError
 from rusd.backup.writer import leases_from_rows
@@ -70,9 +70,6 @@ _MAX_IN_MEMORY_FILTER_BYTES: Final = 2 << 30
 larger backup is written with all its revisions.
 """
 _RECORDS_PER_BATCH: Final = 2000
-
-ProgressBarFactory = Callable[[str, int], AbstractContextManager[ProgressCallback]]
-"""Starts a progress display, given a label and the total number of bytes."""
 
 
 def no_progress(_label: str, _total: int) -> AbstractContextManager[ProgressCallback]:

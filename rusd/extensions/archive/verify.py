@@ -13,6 +13,7 @@ from tempfile import TemporaryDirectory
 from typing import Final
 
 from rusd.auth.store import AuthStore
+from rusd.backup.reader import ProgressBarFactory
 from rusd.backup.restore import RevisionBump, restore
 from rusd.config import load
 from rusd.extensions.archive.catalog import Catalog
@@ -24,7 +25,6 @@ from rusd.extensions.archive.restore import (
     NEWEST_TARGET,
     READ_ERRORS,
     BackupChain,
-    ProgressBarFactory,
     RecoveryPoint,
     RecoveryTarget,
     no_progress,
