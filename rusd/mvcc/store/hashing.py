@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from zlib import crc32
 
 from rusd.mvcc.store.backend import Cursor, scan_values
-from rusd.mvcc.store.encoding import REVISION_STRUCT
+from rusd.mvcc.store.encoding import REVISION_BYTES, REVISION_STRUCT
 from rusd.mvcc.store.historical_view import versions_at
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.mvcc.store.rows import KEY_META_BYTES
@@ -30,7 +30,7 @@ _ROW_COST_BYTES: Final = 500
 takes to read the row.
 """
 _ROWS_PER_CHECK = 256
-_GET_EVENT_ROW: Final = itemgetter(slice(REVISION_STRUCT.size))
+_GET_EVENT_ROW: Final = itemgetter(slice(REVISION_BYTES))
 _GET_INLINE_KV: Final = itemgetter(slice(KEY_META_BYTES, None))
 
 
@@ -75,7 +75,7 @@ def hash_keys(keyspace: Keyspace, revision: int) -> Steps[HashResult]:
 
     # 2. Read those in file order, which costs a third of reading them in key order.
     for row in wanted.in_order():
-        total += _hash_of([row], [memoryview(events.require(row))[REVISION_STRUCT.size :]])
+        total += _hash_of([row], [memoryview(events.require(row))[REVISION_BYTES:]])
         if time_slice.is_over():
             yield from time_slice.pause()
     return HashResult(crc32(total.to_bytes(16, "big")), revision, compacted)
@@ -111,10 +111,10 @@ class _EventRows:
 
     def add(self, value: bytes) -> None:
         """Adds the packed revision with which `value` starts."""
-        self._buckets[value[:7]] += value[: REVISION_STRUCT.size]
+        self._buckets[value[:7]] += value[:REVISION_BYTES]
 
     def in_order(self) -> Iterator[bytes]:
-        size = REVISION_STRUCT.size
+        size = REVISION_BYTES
         for name in sorted(self._buckets):
             bucket = bytes(self._buckets.pop(name))
             yield from sorted([bucket[at : at + size] for at in range(0, len(bucket), size)])
@@ -132,7 +132,7 @@ def hash_history(keyspace: Keyspace, revision: int) -> Steps[HashResult]:
     remaining_bytes = _BYTES_PER_STEP
     time_slice = TimeSlice(keyspace.now)
     for row, value in events:
-        checksum = crc32(memoryview(value)[REVISION_STRUCT.size :], crc32(row, checksum))
+        checksum = crc32(memoryview(value)[REVISION_BYTES:], crc32(row, checksum))
         remaining_bytes -= len(value) + _ROW_COST_BYTES
         if remaining_bytes < 0 or time_slice.is_over():
             remaining_bytes = _BYTES_PER_STEP

@@ -139,7 +139,8 @@ def open_historical_view(
     if end == start + b"\0" and (meta := keyspace.state.index.get(start)) is not None:
         if meta[:8] <= U64.pack(revision):
             return CurrentView(keyspace, start, end)
-        if meta[12:20] <= U64.pack(revision) and revision >= keyspace.state.imported_revision:
+        created = meta[CREATE_REVISION_OFFSET:VERSION_OFFSET]
+        if created <= U64.pack(revision) and revision >= keyspace.state.imported_revision:
             return HistoricalView(keyspace, end, revision, KnownCount(start, 1, start), [])
     state = keyspace.state
     gaps: list[_Gap] = []
@@ -374,7 +375,7 @@ def _deleted_singly(
     created = u64_at(created_bound, 0) - 1
     while (row := cursor.key()) is not None:
         rows += 1
-        is_later = u64_at(row, len(row) - REVISION_STRUCT.size) > revision
+        is_later = u64_at(row, len(row) - REVISION_BYTES) > revision
         is_created_later = False
         if is_later:
             meta = cursor.value()
@@ -388,7 +389,7 @@ def _deleted_singly(
                 cursor.seek(history_row(DELETED, gaps[before - 1][1], b""))
                 continue
         if rows % _ROWS_PER_SEEK == 0:
-            escaped_key = row[: -REVISION_STRUCT.size]
+            escaped_key = row[:-REVISION_BYTES]
             if escaped_key == previous:
                 # Only the key's first delete at or after `bound` matters.
                 cursor.seek(escaped_key + (b"\xff" if is_later else bound))
@@ -409,7 +410,7 @@ def _is_created_after(meta: bytes, revision: int, events: Snapshot) -> bool:
         return u64_at(meta, CREATE_REVISION_OFFSET) > revision
     if u64_at(meta, 0) <= revision:
         return False
-    kv = decode_kv(require_from_snapshot(events, meta)[REVISION_STRUCT.size :])
+    kv = decode_kv(require_from_snapshot(events, meta)[REVISION_BYTES:])
     return kv.create_revision > revision
 
 

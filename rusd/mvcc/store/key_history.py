@@ -11,7 +11,7 @@ from rocksdict import Rdict, Snapshot
 
 from rusd.mvcc.store import tombstone_blocks
 from rusd.mvcc.store.backend import Cursor, require_from_snapshot, scan_reverse
-from rusd.mvcc.store.encoding import NO_REVISION, REVISION_STRUCT, U64, delete_event
+from rusd.mvcc.store.encoding import NO_REVISION, REVISION_BYTES, REVISION_STRUCT, U64, delete_event
 from rusd.mvcc.store.historical_view import PAUSED_SCAN_BYTES, versions_at
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.mvcc.store.read_view import Reserve, decode_kv
@@ -63,7 +63,7 @@ def read_key_history(
         for section in HISTORY_SECTIONS
     ]
     live = content.index.get(key)
-    newest = [] if live is None else [(live[: REVISION_STRUCT.size], _NOT_REPLACED)]
+    newest = [] if live is None else [(live[:REVISION_BYTES], _NOT_REPLACED)]
     deleted = yield from _range_deleted_event_rows(content, events, key)
     page: list[bytes] = []
     size = newer_revision = 0
@@ -75,7 +75,7 @@ def read_key_history(
             continue
         if replaced_at != _NOT_REPLACED and replaced_at <= compacted:
             break
-        row_events = [(main, require_from_snapshot(events, row)[REVISION_STRUCT.size :])]
+        row_events = [(main, require_from_snapshot(events, row)[REVISION_BYTES:])]
         if (
             replaced_at != _NOT_REPLACED
             and replaced_at != newer_revision
@@ -108,7 +108,7 @@ def _replaced_event_rows(
 
 def _event_row(history_item: tuple[bytes, bytes]) -> tuple[bytes, int]:
     row, meta = history_item
-    return meta[: REVISION_STRUCT.size], REVISION_STRUCT.unpack(row[-REVISION_STRUCT.size :])[0]
+    return meta[:REVISION_BYTES], REVISION_STRUCT.unpack(row[-REVISION_BYTES:])[0]
 
 
 def _range_deleted_event_rows(
@@ -125,9 +125,7 @@ def _range_deleted_event_rows(
             keys, metas = tombstone_blocks.decode_block(require_from_snapshot(events, block.row))
             index = bisect_left(keys, key)
             if keys[index : index + 1] == [key]:
-                rows.append(
-                    (metas[index * KEY_META_BYTES :][: REVISION_STRUCT.size], block.revision)
-                )
+                rows.append((metas[index * KEY_META_BYTES :][:REVISION_BYTES], block.revision))
             yield None
     return rows
 
@@ -173,14 +171,14 @@ def diff_revisions(
         rows = [NO_REVISION, NO_REVISION]
         for _, row, side in versions:
             if row is not None:
-                rows[side] = row[: REVISION_STRUCT.size]
+                rows[side] = row[:REVISION_BYTES]
         older_row, newer_row = rows
         if older_row == newer_row:
             continue
         items = [
             None
             if each == NO_REVISION
-            else decode_kv(require_from_snapshot(events, each)[REVISION_STRUCT.size :])
+            else decode_kv(require_from_snapshot(events, each)[REVISION_BYTES:])
             for each in (older_row, newer_row)
         ]
         if _same_value_and_lease(*items):

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from rusd.mvcc.store import tombstone_blocks
 from rusd.mvcc.store.backend import Backend, get, get_many, scan
-from rusd.mvcc.store.encoding import NO_REVISION, REVISION_STRUCT, range_end
+from rusd.mvcc.store.encoding import NO_REVISION, REVISION_BYTES, range_end
 from rusd.mvcc.store.errors import TooManyGroupsError
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.mvcc.store.rows import HISTORY_SECTIONS, KEY_META_BYTES, history_range, unescape_key
@@ -152,7 +152,7 @@ def compute_usage(
         scanned += len(replaced)
         step = max(1, min(_MAX_HISTORY_STRIDE, scanned // _HISTORY_STRIDE_DIVISOR))
         offset = random_below(min(step, len(replaced)))
-        events = [meta[: REVISION_STRUCT.size] for _, meta in replaced[offset::step]]
+        events = [meta[:REVISION_BYTES] for _, meta in replaced[offset::step]]
         sizes = yield from _event_sizes(tables, events)
         for group, first, last in grouping.split_runs([row for row, _ in replaced], unescape_key):
             _add_old_revisions(
@@ -175,7 +175,7 @@ def compute_usage(
             for offset in range(0, len(keys), _TOMBSTONE_STRIDE)
         ]
         sizes = yield from _event_sizes(
-            tables, [metas[offset : offset + REVISION_STRUCT.size] for offset in meta_offsets]
+            tables, [metas[offset : offset + REVISION_BYTES] for offset in meta_offsets]
         )
         for group, first, last in grouping.split_runs(keys):
             _add_old_revisions(
@@ -208,7 +208,7 @@ def _live_key_sizes(tables: Backend, keys: list[bytes]) -> Steps[list[int]]:
         metas = [
             row or b"" for row in get_many(tables.latest, keys[first : first + _READS_PER_YIELD])
         ]
-        large = [row[: REVISION_STRUCT.size] for row in metas if len(row) == KEY_META_BYTES]
+        large = [row[:REVISION_BYTES] for row in metas if len(row) == KEY_META_BYTES]
         events = iter((yield from _event_sizes(tables, large)))
         sizes += [
             next(events) if len(row) == KEY_META_BYTES else max(0, len(row) - KEY_META_BYTES)
@@ -225,7 +225,7 @@ def _event_sizes(tables: Backend, events: list[bytes]) -> Steps[list[int]]:
     sizes: list[int] = []
     for first in range(0, len(events), _READS_PER_YIELD):
         values = get_many(tables.events, events[first : first + _READS_PER_YIELD])
-        sizes += [len(event or NO_REVISION) - REVISION_STRUCT.size for event in values]
+        sizes += [len(event or NO_REVISION) - REVISION_BYTES for event in values]
         yield None
     return sizes
 

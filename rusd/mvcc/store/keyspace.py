@@ -66,13 +66,15 @@ from rusd.mvcc.store.metadata import (
 from rusd.mvcc.store.prefix_quotas import PrefixQuotaTable
 from rusd.mvcc.store.response_budget import ResponseBudget
 from rusd.mvcc.store.rows import (
+    CREATE_REVISION_OFFSET,
     DELETED,
     KEY_META_BYTES,
-    KEY_META_STRUCT,
     NO_LEASE,
     OVERWRITTEN,
+    VERSION_OFFSET,
     history_row,
     latest_value,
+    lease_in_meta,
     pack_meta,
     size_in_meta,
 )
@@ -377,9 +379,9 @@ class Keyspace:
             create_varint = mod
             version = 1
         else:
-            create = old[12:20]
-            create_varint = varint(u64_at(old, 12))
-            version = u64_at(old, 20) + 1
+            create = old[CREATE_REVISION_OFFSET:VERSION_OFFSET]
+            create_varint = varint(u64_at(old, CREATE_REVISION_OFFSET))
+            version = u64_at(old, VERSION_OFFSET) + 1
         value_head = b"\x2a" + varint(len(value)) if value else b""
         lease_field = b""
         lease_bytes = NO_LEASE
@@ -524,7 +526,7 @@ class Keyspace:
         state.live_bytes -= size_in_meta(meta)
         state.pending.put(history_row(section, key, event_row), meta, state.backend.history_family)
         if not meta.endswith(NO_LEASE):
-            self.leases.detach(KEY_META_STRUCT.unpack(meta)[4], key)
+            self.leases.detach(lease_in_meta(meta), key)
         return meta[:REVISION_BYTES]
 
     def stage_delete(self, keys: set[bytes] | list[bytes]) -> Steps[BulkDelete]:

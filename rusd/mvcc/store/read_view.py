@@ -20,7 +20,15 @@ from rusd.mvcc.store.encoding import (
 )
 from rusd.mvcc.store.errors import CorruptBackendError
 from rusd.mvcc.store.keyspace import Keyspace
-from rusd.mvcc.store.rows import KEY_META_BYTES, KEY_META_STRUCT, LARGE_KV_BYTES, NO_LEASE
+from rusd.mvcc.store.rows import (
+    CREATE_REVISION_OFFSET,
+    KEY_META_BYTES,
+    LARGE_KV_BYTES,
+    MOD_REVISION_OFFSET,
+    NO_LEASE,
+    VERSION_OFFSET,
+    lease_in_meta,
+)
 from rusd.mvcc.store.state import KeyspaceState
 from rusd.pb.kv_pb2 import KeyValue
 
@@ -211,12 +219,12 @@ def keys_only_kv(key: bytes, value: bytes) -> bytes:
     body = b"\x0a%b%b\x10%b\x18%b\x20%b" % (
         varint(len(key)),
         key,
-        varint(u64_at(value, 12)),
-        varint(u64_at(value, 0)),
-        varint(u64_at(value, 20)),
+        varint(u64_at(value, CREATE_REVISION_OFFSET)),
+        varint(u64_at(value, MOD_REVISION_OFFSET)),
+        varint(u64_at(value, VERSION_OFFSET)),
     )
     if not value.startswith(NO_LEASE, KEY_META_BYTES - len(NO_LEASE)):
-        body += b"\x30" + signed_varint(KEY_META_STRUCT.unpack_from(value)[4])
+        body += b"\x30" + signed_varint(lease_in_meta(value))
     return b"\x12%b%b" % (varint(len(body)), body)
 
 

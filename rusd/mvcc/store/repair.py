@@ -42,6 +42,7 @@ from rusd.mvcc.store.rows import (
     KEY_META_BYTES,
     KEY_META_STRUCT,
     history_row,
+    lease_in_meta,
     pack_meta,
 )
 from rusd.runtime.steps import batched
@@ -148,7 +149,7 @@ class KeyspaceRepair:
     def attached_leases(self) -> set[int]:
         """Returns the IDs of the leases that live keys are attached to."""
         latest = scan(self._tables.latest, b"", None)
-        return {KEY_META_STRUCT.unpack_from(row)[4] for _, row in latest} - {0}
+        return {lease_in_meta(row) for _, row in latest} - {0}
 
     def write_state_rows(self, changes: Iterable[tuple[bytes, bytes | None]]) -> None:
         """Sets rows of the state table by name. A value of None deletes its row."""

@@ -24,7 +24,7 @@ format of their own: see `tombstone_blocks`.
 import struct
 from typing import Final
 
-from rusd.mvcc.store.encoding import REVISION_STRUCT, varint_at
+from rusd.mvcc.store.encoding import REVISION_BYTES, varint_at
 
 KEY_META_STRUCT: Final = struct.Struct(">QIQQ4xq")
 """A key's metadata record: mod revision, sub-revision, create revision, version, size and lease ID.
@@ -55,7 +55,7 @@ DELETED: Final = b"\x00\x00"
 """The row key prefixes of the history table's sections. No escaped key starts with `DELETED`."""
 HISTORY_SECTIONS: Final = (DELETED, OVERWRITTEN)
 _KEY_TERMINATOR: Final = b"\x00\x01"
-_HISTORY_SUFFIX_BYTES: Final = len(_KEY_TERMINATOR) + REVISION_STRUCT.size
+_HISTORY_SUFFIX_BYTES: Final = len(_KEY_TERMINATOR) + REVISION_BYTES
 """What follows the client's key in a row key of the history table."""
 
 NO_LEASE: Final = bytes(8)
@@ -76,6 +76,12 @@ def size_in_meta(meta: bytes | None) -> int:
         return 0
     at = _SIZE_OFFSET
     return meta[at] << 24 | meta[at + 1] << 16 | meta[at + 2] << 8 | meta[at + 3]
+
+
+def lease_in_meta(meta: bytes) -> int:
+    """Returns the lease ID in a metadata record, or in a row that starts with one; 0 for none."""
+    lease: int = KEY_META_STRUCT.unpack_from(meta)[-1]
+    return lease
 
 
 def _logical_size(encoded_kv: bytes) -> int:

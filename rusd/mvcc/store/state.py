@@ -23,7 +23,13 @@ from rusd.mvcc.store.metadata import (
 )
 from rusd.mvcc.store.prefix_quotas import PrefixQuotaTable
 from rusd.mvcc.store.range_counts import RangeCounts
-from rusd.mvcc.store.rows import KEY_META_BYTES, KEY_META_STRUCT, NO_LEASE, size_in_meta
+from rusd.mvcc.store.rows import (
+    KEY_META_BYTES,
+    KEY_META_STRUCT,
+    NO_LEASE,
+    lease_in_meta,
+    size_in_meta,
+)
 from rusd.mvcc.store.sorted_keys import SortedKeys
 
 
@@ -127,7 +133,7 @@ class KeyspaceState:
             meta = self.index.shard(key)[key] = value[:KEY_META_BYTES]
             live_bytes += size_in_meta(meta)
             if not meta.endswith(NO_LEASE):
-                attach(KEY_META_STRUCT.unpack(meta)[4], key)
+                attach(lease_in_meta(meta), key)
             if len(value) == KEY_META_BYTES:
                 self.has_large_values = True
         self.keys = SortedKeys(keys)

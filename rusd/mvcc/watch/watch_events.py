@@ -464,7 +464,7 @@ def _with_prev_kv(keyspace: Keyspace, event: bytes, replaced: bytes, revision: i
         if row is None:
             return event
         if replaced[:8] != own_revision:
-            return event + b"\x1a" + row[13:]
+            return event + b"\x1a" + row[REVISION_BYTES + 1 :]
         # Nested transactions may put a key and delete it again: go back past both changes.
         replaced = row[:REVISION_BYTES]
     return event
