@@ -61,7 +61,7 @@ class DataDirState(Enum):
     """
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class DataSummary:
     """A summary of a member's data directory: its cluster and member IDs, its last committed Raft
     log position, and its peers' URLs.
@@ -154,15 +154,15 @@ def summarize_data(membership: Membership, position: Position, revision: int) ->
     own = membership.members.get(membership.local_id)
     others = [each for each in membership.members.values() if each is not own]
     return DataSummary(
-        membership.cluster_id,
-        membership.local_id,
-        position,
-        () if own is None else sorted_peer_urls(own.peerURLs),
-        tuple(sorted_peer_urls(each.peerURLs) for each in others),
-        tuple(url for each in others for url in each.clientURLs),
-        bool(others or membership.removed),
-        revision,
-        membership.is_read_replica,
+        cluster_id=membership.cluster_id,
+        member_id=membership.local_id,
+        position=position,
+        own_urls=() if own is None else sorted_peer_urls(own.peerURLs),
+        peers=tuple(sorted_peer_urls(each.peerURLs) for each in others),
+        client_urls=tuple(url for each in others for url in each.clientURLs),
+        ever_had_peers=bool(others or membership.removed),
+        revision=revision,
+        is_read_replica=membership.is_read_replica,
     )
 
 
@@ -339,11 +339,11 @@ def _read_identity(path: Path) -> DataSummary | None:
         stored = json.loads(path.read_text(encoding="utf-8"))
         index, epoch, incarnation = (stored["position"][name] for name in _POSITION_FIELDS)
         return DataSummary(
-            int(stored["cluster_id"]),
-            int(stored["member_id"]),
-            Position(int(index), bytes.fromhex(epoch), bytes.fromhex(incarnation)),
-            _parse_urls(stored["own_urls"]),
-            tuple(map(_parse_urls, stored["peers"])),
+            cluster_id=int(stored["cluster_id"]),
+            member_id=int(stored["member_id"]),
+            position=Position(int(index), bytes.fromhex(epoch), bytes.fromhex(incarnation)),
+            own_urls=_parse_urls(stored["own_urls"]),
+            peers=tuple(map(_parse_urls, stored["peers"])),
             revision=int(stored["revision"]),
             is_read_replica=bool(stored.get("is_read_replica")),
         )

@@ -43,15 +43,15 @@ async def call_as_non_member(
     HandshakeRejectedError if the cluster requires a newer version.
     """
     context = TransportContext(
-        0,
-        0,
-        rusd.__version__,
-        (),
-        PeerLimits(),
-        NULL_LOGGER,
-        lambda _: None,
-        lambda _: None,
-        secure,
+        cluster_id=0,
+        member_id=0,
+        version=rusd.__version__,
+        peer_urls=(),
+        limits=PeerLimits(),
+        log=NULL_LOGGER,
+        on_unreachable=lambda _: None,
+        on_removed=lambda _: None,
+        tls_dialer=secure,
         source_address=source,
     )
     error: Callable[[], Exception] = partial(PeerUnreachableError, "no peer URLs")

@@ -104,7 +104,7 @@ class SecureDialer(Protocol):
         """
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, kw_only=True)
 class TransportContext:
     """The local member's identity, settings and callbacks, shared by all its peer connections."""
 

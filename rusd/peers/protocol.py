@@ -464,16 +464,16 @@ def decode_hello(kind: int, payload: memoryview) -> Hello:
     if kind != FrameKind.HELLO or message is None or message.magic != HELLO_MAGIC:
         raise PeerProtocolError("the first frame is not a rusd peer handshake")
     return Hello(
-        message.purpose,
-        message.cluster,
-        message.sender,
-        message.to,
-        message.version,
-        tuple(message.peer_urls),
-        message.protocol,
-        message.level,
-        decode_position(message.position),
-        message.process,
+        purpose=message.purpose,
+        cluster=message.cluster,
+        sender=message.sender,
+        to=message.to,
+        version=message.version,
+        peer_urls=tuple(message.peer_urls),
+        protocol=message.protocol,
+        level=message.level,
+        position=decode_position(message.position),
+        process=message.process,
     )
 
 

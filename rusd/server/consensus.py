@@ -146,22 +146,22 @@ class Consensus:
         self.snapshot_vetoes: list[Callable[[], bool]] = []
         """While one of these returns true, this member neither sends nor receives a snapshot."""
         self.snapshot_sender = SnapshotSender(
-            storage.keyspace,
-            storage.engine,
-            partial(self.peers.open_stream, purpose=ConnectionType.SNAPSHOT),
-            lambda message: not corruption.found and self._wants_snapshot(message),
-            self.replica.report_snapshot,
-            self._log,
+            keyspace=storage.keyspace,
+            engine=storage.engine,
+            open_stream=partial(self.peers.open_stream, purpose=ConnectionType.SNAPSHOT),
+            is_wanted=lambda message: not corruption.found and self._wants_snapshot(message),
+            report_result=self.replica.report_snapshot,
+            log=self._log,
             environment=self._environment,
         )
         self.snapshot_receiver = SnapshotReceiver(
-            storage.applier,
-            storage.keyspace,
-            storage.membership,
-            storage.engine,
-            self._wants_snapshot,
-            self.replica.receive_snapshot,
-            self._log,
+            applier=storage.applier,
+            keyspace=storage.keyspace,
+            membership=storage.membership,
+            engine=storage.engine,
+            is_wanted=self._wants_snapshot,
+            on_received=self.replica.receive_snapshot,
+            log=self._log,
             environment=self._environment,
         )
         self.raft_transport = RaftTransport(self.replica, self.peers, self.snapshot_sender)

@@ -81,6 +81,7 @@ class Member:
         log: Logger,
         shutdown_callbacks: ShutdownCallbacks,
         status_of: Callable[[Exception], Status],
+        *,
         dial: "TlsDialer | None" = None,
         environment: Environment = REAL_ENVIRONMENT,
         limits: ProposalLimits | None = None,

@@ -215,7 +215,7 @@ async def _serve(
                 log,
                 shutdown_callbacks,
                 status_of,
-                tls.dialer,
+                dial=tls.dialer,
                 environment=environment,
                 hooks=hooks,
                 restart=restart,

@@ -256,7 +256,16 @@ def describe_file(path: Path) -> LiveFile | None:
         family = name.decode() or infer_table(next(block_entries(table.block(handles[0])))[1])
         number = int(path.stem)
         size = table.size
-    return LiveFile(number, family, 0, size, min(keys), max(keys), 0, _MAX_SEQUENCE)
+    return LiveFile(
+        number=number,
+        table=family,
+        level=0,
+        size=size,
+        first_key=min(keys),
+        last_key=max(keys),
+        first_sequence=0,
+        last_sequence=_MAX_SEQUENCE,
+    )
 
 
 def _blocks_without_index(table: SstFile, file: LiveFile) -> Iterator[SstBlockHandle]:

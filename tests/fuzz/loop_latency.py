@@ -214,7 +214,9 @@ def measured_server(directory: Path) -> Iterator[LoopLatencyProbe]:
         tokens = parse_auth_token_flag(config.auth_token, config.auth_token_ttl)
         ends = ShutdownCallbacks(serving.append, stop.set)
         extensions = create_extensions(config, log)
-        member = await Member.open(config, log, ends, status_of, tls.dialer, extensions=extensions)
+        member = await Member.open(
+            config, log, ends, status_of, dial=tls.dialer, extensions=extensions
+        )
         ports = Listeners(member, config, tls, tokens, create_tracer(config, log), log)
         if "insight" in config.extensions:
             extension_of(member, "insight").sampler.acquire()

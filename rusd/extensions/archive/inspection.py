@@ -21,7 +21,7 @@ from rusd.pb.archive_pb2 import Header
 _MAX_CLOCK_ERROR_S: Final = 60.0
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class TimelineReport:
     """What `rusd archive status` shows for one archive timeline: its restorable range, age, base
     backup count and problems.
@@ -67,14 +67,14 @@ def inspect_timeline(catalog: Catalog, timeline: StoredTimeline, now: float) -> 
     elif not failure and age_s < -_MAX_CLOCK_ERROR_S:
         failure = "the newest point is in the future, so its age is unknown. Check this clock"
     return TimelineReport(
-        timeline,
-        timeline in catalog.candidate_timelines(),
-        bases.valid[0].manifest if bases.valid else None,
-        newest,
-        max(0.0, age_s),
-        len(bases.valid),
-        failure,
-        [*bases.errors.values(), *_find_gaps(listing, bases.valid)],
+        timeline=timeline,
+        is_candidate=timeline in catalog.candidate_timelines(),
+        oldest_header=bases.valid[0].manifest if bases.valid else None,
+        newest_header=newest,
+        age_s=max(0.0, age_s),
+        base_backup_count=len(bases.valid),
+        failure=failure,
+        gaps=[*bases.errors.values(), *_find_gaps(listing, bases.valid)],
     )
 
 

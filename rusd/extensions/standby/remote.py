@@ -49,7 +49,7 @@ _LINEARIZABLE_READ: Final = rpc.RangeRequest(key=b"\0", count_only=True)
 _CREDENTIAL_ERRORS: Final = (errors.PERMISSION_DENIED, errors.AUTH_FAILED, errors.USER_EMPTY)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Observation:
     """The other cluster's state, read linearizably."""
 
@@ -263,14 +263,14 @@ class RemoteMember:
                 await self.call(methods.ALARM, rpc.AlarmRequest(), self._probe_timeout_s)
             ).alarms
         return Observation(
-            self,
-            header.cluster_id,
-            header.revision,
-            status.raftIndex,
-            status.dbSizeInUse,
-            alarms,
-            auth_version,
-            pb.Limits(size=status.dbSize, quota=status.dbSizeQuota),
+            member=self,
+            cluster_id=header.cluster_id,
+            revision=header.revision,
+            raft_index=status.raftIndex,
+            size=status.dbSizeInUse,
+            alarms=alarms,
+            auth_version=auth_version,
+            limits=pb.Limits(size=status.dbSize, quota=status.dbSizeQuota),
             has_fragile_fence=status.version.startswith(("3.4.", "3.5.")),
             term=status.raftTerm,
         )
@@ -304,16 +304,16 @@ class RemoteMember:
         self._member_id = status.header.member_id
         self._drop_unneeded_token(status.auth_enabled)
         return Observation(
-            self,
-            status.header.cluster_id,
-            status.header.revision,
-            status.raft_index,
-            status.size,
-            status.alarms,
-            (status.auth_revision, status.auth_enabled),
-            status.limits,
-            status.incarnation,
-            status.state,
+            member=self,
+            cluster_id=status.header.cluster_id,
+            revision=status.header.revision,
+            raft_index=status.raft_index,
+            size=status.size,
+            alarms=status.alarms,
+            auth_version=(status.auth_revision, status.auth_enabled),
+            limits=status.limits,
+            incarnation=status.incarnation,
+            state=status.state,
         )
 
     async def set_fence(self, fence: int, *, is_raised: bool) -> None:

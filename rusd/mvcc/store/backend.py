@@ -35,7 +35,7 @@ WRITE_STALL_POLL_INTERVAL_S: Final = 0.005
 """How long a writer waits after `Backend.is_write_stalled`. RocksDB reports no end of a stall."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Backend:
     """An open RocksDB database with its column families.
 
@@ -62,15 +62,15 @@ class Backend:
         no_wait_options.disable_wal = True
         no_wait_options.no_slowdown = True
         return cls(
-            db,
-            db.get_column_family(LATEST_TABLE),
-            db.get_column_family(EVENTS_TABLE),
-            db.get_column_family(HISTORY_TABLE),
-            db.get_column_family_handle(LATEST_TABLE),
-            db.get_column_family_handle(EVENTS_TABLE),
-            db.get_column_family_handle(HISTORY_TABLE),
-            no_wal_options,
-            no_wait_options,
+            state=db,
+            latest=db.get_column_family(LATEST_TABLE),
+            events=db.get_column_family(EVENTS_TABLE),
+            history=db.get_column_family(HISTORY_TABLE),
+            latest_family=db.get_column_family_handle(LATEST_TABLE),
+            events_family=db.get_column_family_handle(EVENTS_TABLE),
+            history_family=db.get_column_family_handle(HISTORY_TABLE),
+            no_wal_options=no_wal_options,
+            no_wait_options=no_wait_options,
         )
 
     def by_name(self) -> dict[str, Rdict]:

@@ -38,6 +38,7 @@ class SnapshotReceiver:
 
     def __init__(
         self,
+        *,
         applier: Applier,
         keyspace: Keyspace,
         membership: Membership,

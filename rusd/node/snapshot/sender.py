@@ -68,6 +68,7 @@ class SnapshotSender:
 
     def __init__(
         self,
+        *,
         keyspace: Keyspace,
         engine: Engine,
         open_stream: Callable[[int], Awaitable[StreamPair]],

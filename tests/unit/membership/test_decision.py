@@ -93,7 +93,14 @@ INITIAL = tuple(Member(ID=each.ID, name=each.name, peerURLs=each.peerURLs) for e
 OTHER_NAME = (*WITHOUT_M3, Member(ID=M3, name="other", peerURLs=[url(3)], clientURLs=[url(9)]))
 DECISION = pb.Superseded(peer_urls=[url(3)], member_id=M3, member=STARTED[2])
 DATA = DataSummary(
-    CLUSTER_ID, M3, Position(9, b"e", b"i"), (url(3),), ((url(1),), (url(2),)), (), True, 5
+    cluster_id=CLUSTER_ID,
+    member_id=M3,
+    position=Position(9, b"e", b"i"),
+    own_urls=(url(3),),
+    peers=((url(1),), (url(2),)),
+    client_urls=(),
+    ever_had_peers=True,
+    revision=5,
 )
 SOLO_DATA = replace(DATA, cluster_id=5, peers=(), ever_had_peers=False)
 EMPTY = LocalState(DataDirState.EMPTY)

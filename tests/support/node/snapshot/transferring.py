@@ -115,23 +115,23 @@ async def snapshot_peer(
 
     opened = SnapshotPeer(directory, engine, wal, applier, None, None, clock)  # type: ignore[arg-type]
     opened.sender = SnapshotSender(
-        applier.keyspace,
-        engine,
-        connect,
-        lambda _: True,
-        lambda member, ok: opened.reports.append((member, ok)),
-        log,
-        limits,
+        keyspace=applier.keyspace,
+        engine=engine,
+        open_stream=connect,
+        is_wanted=lambda _: True,
+        report_result=lambda member, ok: opened.reports.append((member, ok)),
+        log=log,
+        limits=limits,
     )
     opened.receiver = SnapshotReceiver(
-        applier,
-        applier.keyspace,
-        applier.membership,
-        engine,
-        lambda _: True,
-        lambda message, staged: opened.arrived.append((message, staged)),
-        log,
-        limits,
+        applier=applier,
+        keyspace=applier.keyspace,
+        membership=applier.membership,
+        engine=engine,
+        is_wanted=lambda _: True,
+        on_received=lambda message, staged: opened.arrived.append((message, staged)),
+        log=log,
+        limits=limits,
     )
 
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
