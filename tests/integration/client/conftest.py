@@ -12,8 +12,8 @@ import pytest
 
 from rusd.client import AsyncClient, Client, session
 from tests.support.client.bridge import LoopThread
-from tests.support.client.proxy import FaultProxy
 from tests.support.members import Member, running_member, rusd_command
+from tests.support.proxy import FaultProxy
 
 WAIT_S: Final = 60.0
 """The deadline for any event that a test expects."""

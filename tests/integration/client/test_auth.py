@@ -13,8 +13,8 @@ from rusd.client import AuthError, Client, Permission, UnavailableError
 from tests.integration.client.conftest import FAST_FLAGS, LONG_TTL, WAIT_S, ClientFactory
 from tests.integration.client.test_watch import wait_for_values
 from tests.support.certificates import Certificates
-from tests.support.client.proxy import FaultProxy
 from tests.support.members import Member, wait_for
+from tests.support.proxy import FaultProxy
 
 
 @pytest.fixture(scope="session")

@@ -7,8 +7,8 @@ import pytest
 
 from rusd.client import Client, Get, OutcomeUnknownError, UnavailableError, attempts
 from tests.integration.client.conftest import FAST_FLAGS, WAIT_S, ClientFactory
-from tests.support.client.proxy import FaultProxy
 from tests.support.members import Member, running_cluster, rusd_command, wait_for
+from tests.support.proxy import FaultProxy
 
 SHORT_TIMEOUTS = {"keepalive_time": 0.05, "keepalive_timeout": 0.1, "dial_timeout": 0.5}
 

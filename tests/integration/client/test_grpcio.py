@@ -14,8 +14,8 @@ from rusd.client.errors import StatusError
 from rusd.client.methods import PUT
 from tests.integration.client.conftest import WAIT_S, ClientFactory
 from tests.integration.client.test_locks import blocking_only
-from tests.support.client.proxy import FaultProxy
 from tests.support.members import free_ports, wait_for
+from tests.support.proxy import FaultProxy
 
 
 @pytest.fixture

@@ -10,8 +10,8 @@ from rusd.client import Client, LockLostError, SessionLostError
 from rusd.client import lock as locks
 from tests.integration.client.conftest import LONG_TTL, WAIT_S, ClientFactory, ManualSessionClock
 from tests.integration.client.test_recipes import wait_for_contenders
-from tests.support.client.proxy import FaultProxy
 from tests.support.members import Member, wait_for
+from tests.support.proxy import FaultProxy
 
 blocking_only = pytest.mark.parametrize("connect", ["sync"], indirect=True)
 

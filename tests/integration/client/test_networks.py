@@ -14,8 +14,8 @@ from rusd.client.options import Options
 from tests.integration.client.conftest import LONG_TTL, WAIT_S, ClientFactory, ManualSessionClock
 from tests.integration.client.test_failover import SHORT_TIMEOUTS
 from tests.integration.client.test_watch import wait_for_values
-from tests.support.client.proxy import FaultProxy
 from tests.support.members import free_ports, wait_for
+from tests.support.proxy import FaultProxy
 
 Proxies = tuple[FaultProxy, FaultProxy]
 

@@ -138,7 +138,7 @@ def test_get_from_a_frozen_member_times_out_while_time_is_frozen_in_the_future(
     run: RunProgram,
 ) -> None:
     program = """
-        from tests.support.client.proxy import FaultProxy
+        from tests.support.proxy import FaultProxy
         host, port = sys.argv[1].rsplit(":", 1)
         proxy = FaultProxy(host, int(port))
         db = Client(proxy.endpoint, timeout=WAIT)

@@ -27,8 +27,8 @@ from rusd.client.store import Store
 from rusd.client.watch_stream import WatchMultiplexer
 from tests.integration.client.conftest import LONG_TTL, WAIT_S, ClientFactory, ManualSessionClock
 from tests.support.client.bridge import LoopThread
-from tests.support.client.proxy import FaultProxy
 from tests.support.members import Member, wait_for
+from tests.support.proxy import FaultProxy
 
 pytestmark = pytest.mark.quick
 

@@ -9,8 +9,8 @@ import pytest
 from rusd.client import RolledBackError
 from tests.integration.client.conftest import FAST_FLAGS, LONG_TTL, WAIT_S, ClientFactory
 from tests.integration.client.test_watch import wait_for_values
-from tests.support.client.proxy import FaultProxy
 from tests.support.members import running_member
+from tests.support.proxy import FaultProxy
 
 
 @pytest.mark.parametrize(

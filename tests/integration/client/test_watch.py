@@ -18,8 +18,8 @@ from rusd.client import (
 from tests.integration.client.conftest import WAIT_S, ClientFactory
 from tests.integration.client.test_failover import SHORT_TIMEOUTS
 from tests.support.client.bridge import LoopThread
-from tests.support.client.proxy import FaultProxy
 from tests.support.members import Member, wait_for
+from tests.support.proxy import FaultProxy
 
 pytestmark = pytest.mark.quick
 

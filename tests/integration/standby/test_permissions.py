@@ -11,10 +11,10 @@ from google.protobuf.message import Message
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2 as pb
 from rusd.pb.overview_pb2 import AddReadReplicaRequest
-from tests.support.client.proxy import FaultProxy
 from tests.support.cluster.calls import CONVERGENCE_TIMEOUT_S
 from tests.support.members import Member, rusd_command, wait_for
 from tests.support.methods import METHODS, UNARY_METHODS
+from tests.support.proxy import FaultProxy
 from tests.support.standby.harness import (
     FORWARD,
     Lab,

@@ -5,8 +5,8 @@ from contextlib import closing
 
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2 as pb
-from tests.support.client.proxy import FaultProxy
 from tests.support.members import Member, rusd_command
+from tests.support.proxy import FaultProxy
 from tests.support.standby.harness import (
     SWITCHOVER_TIMEOUT_MS,
     Lab,

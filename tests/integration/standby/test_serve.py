@@ -10,9 +10,9 @@ from rusd.client import Client
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2 as pb
 from rusd.runtime.replicated_rules import FENCE_PREFIX
-from tests.support.client.proxy import FaultProxy
 from tests.support.cluster.calls import CONVERGENCE_TIMEOUT_S, REQUEST_TIMEOUT_S
 from tests.support.members import Cluster, Member, rusd_command, wait_for
+from tests.support.proxy import FaultProxy
 from tests.support.standby.harness import (
     FORWARD,
     Lab,
