@@ -4,22 +4,36 @@ endpoints.
 
 import socket
 import threading
+import time
 from collections.abc import Callable
 from contextlib import suppress
-from queue import SimpleQueue
+from math import inf
+from queue import Queue
+from typing import Final
+
+_CHUNK_BYTES: Final = 8192
+_MAX_DELAYED_CHUNKS: Final = 128
+"""For each direction of a connection. Beyond it, the sender feels back-pressure."""
+_TIMER_SLACK_S: Final = 0.005
 
 
 class FaultProxy:
     """Forwards connections to a server, and can delay or drop them on demand."""
 
-    def __init__(self, host: str, port: int) -> None:
+    def __init__(self, host: str, port: int, *, bytes_per_s: float = inf) -> None:
+        """All connections share `bytes_per_s` equally, as on a router with fair queuing."""
         self._target = host, port
+        self._bytes_per_s = bytes_per_s
+        self._busy_until = 0.0
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.endpoint = f"127.0.0.1:{self._listener.getsockname()[1]}"
+        self.url = f"http://{self.endpoint}"
+        self.accepted = 0
+        """The number of connections so far, including those that were closed at once."""
         self._sockets: list[socket.socket] = []
         self._lock = threading.Lock()
         self._is_down = False
-        self._bytes_until_freeze = float("inf")
+        self._bytes_until_freeze = inf
         self._triggers: dict[bytes, Callable[[], None]] = {}
         self._request_gate = threading.Event()
         self._response_gate = threading.Event()
@@ -37,7 +51,7 @@ class FaultProxy:
         self._triggers[text] = failure
 
     def freeze(self) -> None:
-        """Delays everything, as a frozen member does."""
+        """Delays everything, even the closing of a connection, as a frozen member does."""
         self._request_gate.clear()
         self._response_gate.clear()
 
@@ -61,8 +75,7 @@ class FaultProxy:
             sockets = self._sockets
             self._sockets = []
         for each in sockets:
-            with suppress(OSError):
-                each.shutdown(socket.SHUT_RDWR)
+            _shut_down(each)
         self.thaw()
 
     def restore(self) -> None:
@@ -72,19 +85,23 @@ class FaultProxy:
 
     def close(self) -> None:
         self.kill()
-        with suppress(OSError):
-            self._listener.shutdown(socket.SHUT_RDWR)
+        _shut_down(self._listener)
         self._listener.close()
 
     def _accept(self) -> None:
         with suppress(OSError):
             while True:
                 client, _ = self._listener.accept()
+                self.accepted += 1
                 with self._lock:
                     if self._is_down:
                         client.close()
                         continue
-                    server = socket.create_connection(self._target)
+                    try:
+                        server = socket.create_connection(self._target)
+                    except ConnectionError:
+                        client.close()
+                        continue
                     self._sockets += client, server
                 self._start_copying(client, server, self._request_gate)
                 self._start_copying(server, client, self._response_gate)
@@ -93,11 +110,11 @@ class FaultProxy:
         self, source: socket.socket, sink: socket.socket, gate: threading.Event
     ) -> None:
         """Reads on one thread and writes on another, so that `sent` grows while `gate` is shut."""
-        chunks: SimpleQueue[bytes] = SimpleQueue()
+        chunks: Queue[bytes] = Queue(_MAX_DELAYED_CHUNKS)
 
         def read() -> None:
             with suppress(OSError):
-                while data := source.recv(1 << 16):
+                while data := source.recv(_CHUNK_BYTES):
                     if gate is self._request_gate:
                         self.sent += data
                         for text in [each for each in list(self._triggers) if each in data]:
@@ -106,18 +123,37 @@ class FaultProxy:
             chunks.put(b"")
 
         def write() -> None:
-            with suppress(OSError):
-                while data := chunks.get():
-                    gate.wait()
-                    sink.sendall(data)
-                    self._bytes_until_freeze -= len(data)
-                    if self._bytes_until_freeze <= 0:
-                        self._bytes_until_freeze = float("inf")
-                        self.freeze()
-            with suppress(OSError):
-                sink.shutdown(socket.SHUT_RDWR)
+            while data := chunks.get():
+                gate.wait()
+                try:
+                    self._forward(data, sink)
+                except OSError:
+                    _shut_down(source)  # which ends `read`
+            gate.wait()
+            _shut_down(sink)
             source.close()
 
         source.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         for half in (read, write):
             threading.Thread(target=half, daemon=True).start()
+
+    def _wait_for_bandwidth(self, size: int) -> None:
+        with self._lock:
+            now = time.monotonic()
+            self._busy_until = max(self._busy_until, now) + size / self._bytes_per_s
+            delay_s = self._busy_until - now
+        time.sleep(max(delay_s - _TIMER_SLACK_S, 0))
+
+    def _forward(self, data: bytes, sink: socket.socket) -> None:
+        if self._bytes_per_s < inf:
+            self._wait_for_bandwidth(len(data))
+        sink.sendall(data)
+        self._bytes_until_freeze -= len(data)
+        if self._bytes_until_freeze <= 0:
+            self._bytes_until_freeze = inf
+            self.freeze()
+
+
+def _shut_down(connection: socket.socket) -> None:
+    with suppress(OSError):  # it may be closed already
+        connection.shutdown(socket.SHUT_RDWR)

@@ -5,11 +5,12 @@ import gc
 import json
 import tempfile
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, closing
 from dataclasses import replace
 from functools import partial
+from math import inf
 from pathlib import Path
-from typing import Any, Self
+from typing import Any
 
 from rusd.peers.limits import PeerLimits
 from rusd.peers.protocol import BAD_CERTIFICATE_FRAME
@@ -22,6 +23,7 @@ from rusd.tls.context import server_context
 from rusd.tls.dialer import TlsDialer
 from rusd.tls.reload import FileReloader
 from rusd.tls.verify import PeerCertVerifier
+from tests.support.proxy import FaultProxy
 from tests.support.tls.certificates import create_dialer
 
 CLUSTER_ID = 0xCDF818194E3A8C32
@@ -270,104 +272,19 @@ async def member_with_absent_peers(
 
 
 @asynccontextmanager
-async def relayed_pair(
-    limits: PeerLimits = FAST_LIMITS, rate: float | None = None
-) -> "AsyncIterator[tuple[Node, Node, Relay]]":
-    """Yields members 1 and 2, and the relay through which member 1 dials member 2."""
-    async with connected_members(2, limits) as (one, two), Relay(two.port, rate) as relay:
+async def proxy_to(port: int, bytes_per_s: float = inf) -> AsyncIterator[FaultProxy]:
+    """Yields a proxy for a local port."""
+    with closing(FaultProxy("127.0.0.1", port, bytes_per_s=bytes_per_s)) as proxy:
+        yield proxy
+
+
+@asynccontextmanager
+async def proxied_pair(
+    limits: PeerLimits = FAST_LIMITS, bytes_per_s: float = inf
+) -> AsyncIterator[tuple[Node, Node, FaultProxy]]:
+    """Yields members 1 and 2, and the proxy through which member 1 dials member 2."""
+    async with connected_members(2, limits) as (one, two), proxy_to(two.port, bytes_per_s) as proxy:
         one.peers.update_members({}, ())
-        one.peers.update_members({2: [relay.url]}, ())
-        await eventually(lambda: relay.accepted == 2 and one.is_connected_to(two))
-        yield one, two, relay
-
-
-class Relay:
-    """A TCP relay to a local port, limited to `rate` bytes per second across all its connections.
-
-    It forwards small chunks in round-robin order, like a router with fair queuing.
-    """
-
-    CHUNK_BYTES = 4096
-    TIMER_SLACK_S = 0.005
-
-    def __init__(self, target: int, rate: float | None = None) -> None:
-        self._target = target
-        self._rate = rate
-        self._rate_lock = asyncio.Lock()
-        self._due = 0.0
-        self._writers: set[asyncio.StreamWriter] = set()
-        self._tasks: set[asyncio.Task[None]] = set()
-        self._server: asyncio.Server | None = None
-        self._open = asyncio.Event()
-        self._open.set()
-        self.accepted = 0
-        self.forwarded_bytes = 0
-
-    @property
-    def port(self) -> int:
-        assert self._server is not None
-        port: int = self._server.sockets[0].getsockname()[1]
-        return port
-
-    @property
-    def url(self) -> str:
-        return f"http://127.0.0.1:{self.port}"
-
-    async def __aenter__(self) -> Self:
-        self._server = await asyncio.start_server(
-            self._relay, "127.0.0.1", 0, limit=self.CHUNK_BYTES
-        )
-        return self
-
-    def blackhole(self) -> None:
-        self._open.clear()
-
-    def heal(self) -> None:
-        self._open.set()
-
-    def cut(self) -> None:
-        for writer in self._writers:
-            writer.transport.abort()
-
-    async def __aexit__(self, *_: object) -> None:
-        assert self._server is not None
-        self._server.close()
-        self.cut()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
-
-    async def _relay(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.accepted += 1
-        try:
-            upstream = await asyncio.open_connection(
-                "127.0.0.1", self._target, limit=self.CHUNK_BYTES
-            )
-        except OSError:
-            writer.close()
-            return
-        self._writers |= {writer, upstream[1]}
-        for source, sink in ((reader, upstream[1]), (upstream[0], writer)):
-            sink.transport.set_write_buffer_limits(high=self.CHUNK_BYTES)
-            task = asyncio.create_task(self._forward(source, sink))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
-
-    async def _forward(self, source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
-        try:
-            with suppress(OSError):
-                while data := await source.read(self.CHUNK_BYTES):
-                    await self._open.wait()
-                    if self._rate is not None:
-                        async with self._rate_lock:
-                            now = asyncio.get_running_loop().time()
-                            self._due = max(self._due, now) + len(data) / self._rate
-                            await asyncio.sleep(max(self._due - now - self.TIMER_SLACK_S, 0))
-                    if sink.is_closing():
-                        break
-                    sink.write(data)
-                    self.forwarded_bytes += len(data)
-                    await sink.drain()
-            await self._open.wait()  # a black hole does not pass on the close either
-        finally:
-            sink.close()
+        one.peers.update_members({2: [proxy.url]}, ())
+        await eventually(lambda: proxy.accepted == 2 and one.is_connected_to(two))
+        yield one, two, proxy

@@ -35,7 +35,6 @@ from tests.support.peers.harness import (
     BlockingHandler,
     DrainingStreamHandler,
     Node,
-    Relay,
     SlowRpcHandler,
     connect,
     connected_members,
@@ -44,7 +43,8 @@ from tests.support.peers.harness import (
     force_reconnect,
     listening,
     member_with_absent_peers,
-    relayed_pair,
+    proxied_pair,
+    proxy_to,
     send_raw,
 )
 
@@ -204,11 +204,11 @@ async def test_non_member_waits_for_a_slow_peer_but_not_for_a_silent_one() -> No
     node = Node(1)
     node.peers.register_rpc_handler(PeerMethod.PROBE, respond_late, public=True)
     node.peers.register_rpc_handler(PeerMethod.REJOIN, blocked := BlockingHandler(), public=True)
-    async with listening(node), Relay(node.port) as relay:
+    async with listening(node), proxy_to(node.port) as proxy:
         slow = asyncio.create_task(call_as_non_member([node.url], PeerMethod.PROBE, b"late", 30))
-        lost = asyncio.create_task(call_as_non_member([relay.url], PeerMethod.REJOIN, b"", 30))
+        lost = asyncio.create_task(call_as_non_member([proxy.url], PeerMethod.REJOIN, b"", 30))
         await blocked.started.wait()
-        relay.blackhole()
+        proxy.freeze()
         with pytest.raises(PeerUnreachableError, match="nothing was received"):
             await lost
         assert await slow == b"late"
@@ -327,10 +327,10 @@ async def test_rejected_handshake_is_logged_once_on_both_sides(
     other = Node(claims, cluster)
     loop = asyncio.get_running_loop()
     first_minute = loop.time() // 60
-    async with listening(one, other), Relay(one.port) as relay:
+    async with listening(one, other), proxy_to(one.port) as proxy:
         one.peers.update_members({2: [UNREACHABLE_URL]}, [4])
-        other.peers.update_members({1: [relay.url]}, ())
-        await eventually(lambda: relay.accepted > 12)
+        other.peers.update_members({1: [proxy.url]}, ())
+        await eventually(lambda: proxy.accepted > 12)
         other.peers.send([heartbeat(1, claims)])
         assert one.received == []
         assert one.peers.active_since(claims) is None
@@ -510,15 +510,15 @@ async def test_unknown_members_are_limited_and_dropped_on_disconnect() -> None:
 
 async def test_reconnect_uses_backoff() -> None:
     one = Node(1, limits=replace(FAST_LIMITS, max_backoff=0.2))
-    async with listening(one), Relay(1) as relay:
+    async with listening(one), proxy_to(1) as proxy:
         started_at = time.monotonic()
-        one.peers.update_members({2: [relay.url]}, ())
+        one.peers.update_members({2: [proxy.url]}, ())
         # Two links, whose backoff grows to 200 ms, with jitter down to half of it. Without backoff
         # there would be thousands of attempts.
         await asyncio.sleep(1.0)
-        await eventually(lambda: relay.accepted > 2)
-        assert relay.accepted <= 2 * (7 + 10 * (time.monotonic() - started_at))
-        # The relay's close arrives as EOF or as a reset, and each distinct error is logged.
+        await eventually(lambda: proxy.accepted > 2)
+        assert proxy.accepted <= 2 * (7 + 10 * (time.monotonic() - started_at))
+        # The proxy's close arrives as EOF or as a reset, and each distinct error is logged.
         reasons = [line["error"] for line in one.logged("remote peer cannot be reached")]
         assert 1 <= len(set(reasons)) == len(reasons) <= 2
         assert one.exited == [], "the member was never connected"
@@ -624,7 +624,7 @@ async def test_backoff_resets_after_stable_connection(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     limits = replace(FAST_LIMITS, max_backoff=0.4)
-    async with connected_members(2, limits) as (one, two), Relay(two.port) as relay:
+    async with connected_members(2, limits) as (one, two), proxy_to(two.port) as proxy:
         server, unreachable = await serve_bytes(b"")
         server.close()
         await server.wait_closed()
@@ -642,7 +642,7 @@ async def test_backoff_resets_after_stable_connection(
 
         monkeypatch.setattr(asyncio, "timeout", recorded)
         await eventually(lambda: max(waits, default=0) > limits.max_backoff / 2)
-        one.peers._peers[2].on_inbound_connected([relay.url], "127.0.0.1")
+        one.peers._peers[2].on_inbound_connected([proxy.url], "127.0.0.1")
         await eventually(lambda: link.connection is not None and not link.is_reverse)
         await asyncio.sleep(1.5 * limits.max_backoff)  # the connection lasts
         waits.clear()
@@ -653,16 +653,16 @@ async def test_backoff_resets_after_stable_connection(
 
 
 async def test_dial_tries_all_urls_and_prefers_last_working_one() -> None:
-    async with connected_members(2) as (one, two), Relay(1) as relay:
-        one.peers.update_members({2: ["unix://a:1", "http://256.0.0.1:1", relay.url, two.url]}, ())
+    async with connected_members(2) as (one, two), proxy_to(1) as proxy:
+        one.peers.update_members({2: ["unix://a:1", "http://256.0.0.1:1", proxy.url, two.url]}, ())
         await force_reconnect(one, two)
-        before = relay.accepted
+        before = proxy.accepted
         await force_reconnect(one, two)
-        assert relay.accepted == before
+        assert proxy.accepted == before
 
 
 async def test_peer_url_update_keeps_existing_connection() -> None:
-    async with connected_members(2) as (one, two), Relay(two.port) as moved:
+    async with connected_members(2) as (one, two), proxy_to(two.port) as moved:
         since = one.peers.active_since(2)
         one.peers.update_members({2: [UNREACHABLE_URL]}, ())
         one.peers.send([heartbeat(2, 1)])
@@ -675,15 +675,15 @@ async def test_peer_url_update_keeps_existing_connection() -> None:
 
 
 async def test_link_detects_partition_and_reconnects() -> None:
-    async with relayed_pair(SHORT_READ_LIMITS) as (one, two, relay):
+    async with proxied_pair(SHORT_READ_LIMITS) as (one, two, proxy):
         since = one.peers.active_since(2)
-        relay.blackhole()
+        proxy.freeze()
         with pytest.raises(TimeoutError):
             await one.peers.call(2, PeerMethod.PROBE, b"", 0.05)
         await eventually(lambda: one.peers.active_since(2) is None)
         await eventually(lambda: two.peers.active_since(1) is None)
         await eventually(lambda: bool(one.logged("nothing was received for 0.5s")))
-        relay.heal()
+        proxy.thaw()
         await eventually(lambda: one.is_connected_to(two))
         active = one.peers.active_since(2)
         assert since is not None
@@ -720,7 +720,7 @@ async def test_process_pause_does_not_trigger_read_timeout() -> None:
 
 async def test_heartbeats_overtake_large_append_on_slow_link() -> None:
     async with (
-        relayed_pair(PeerLimits(), rate=8 << 20) as (one, two, _),
+        proxied_pair(PeerLimits(), bytes_per_s=8 << 20) as (one, two, _),
         asyncio.timeout(5 * TIMEOUT_S),
     ):
         one.peers.send([append(2, 1, 0, size=16 << 20)])
@@ -737,8 +737,8 @@ async def test_heartbeats_overtake_large_append_on_slow_link() -> None:
 async def test_send_queue_is_bounded_and_drops_excess(kind: MessageKind) -> None:
     bound = 4 << 20
     limits = PeerLimits(max_queued_bulk_bytes=bound, max_queued_control_bytes=bound)
-    async with relayed_pair(limits) as (one, two, relay):
-        relay.blackhole()
+    async with proxied_pair(limits) as (one, two, proxy):
+        proxy.freeze()
         data = bytes(100_000)
         messages = [
             Message(kind, 2, 1, 7, index=n, entries=(Entry(7, n, data),)) for n in range(300)
@@ -749,7 +749,7 @@ async def test_send_queue_is_bounded_and_drops_excess(kind: MessageKind) -> None
         waiting = sum(connection.unsent_bytes for connection in one.peers._context.connections)
         assert bound / 2 < waiting < 1.5 * bound
         assert one.unreachable.count(2) > 100
-        relay.heal()
+        proxy.thaw()
         await eventually(lambda: len(two.received) > 20)
         one.peers.send([message])
         await eventually(lambda: message in two.received)
