@@ -93,8 +93,13 @@ class _Control(ctypes.Structure):
     )
 
 
-class FaultyDisk:
-    """The directory `root`, as the processes with `environment` see it."""
+class InterposedDisk:
+    """The directory `root`, as the processes with `environment` see it.
+
+    Unlike `FuseDisk`, it sees each call of a program, even one that the kernel serves from its
+    cache. So it can fail any single call or crash just after it, and it needs no privileges. It
+    neither tears writes nor delays syncs.
+    """
 
     def __init__(self, home: Path, library: Path) -> None:
         """`home` is an empty directory, and `library` comes from `build_interposer`. `crash` needs

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from rusd.testing.processes import ForkServer, fork_server
-from tests.faults.disk import FAULTS, Call, FaultyDisk, build_interposer
+from tests.faults.disk import FAULTS, Call, InterposedDisk, build_interposer
 from tests.faults.scenarios import SCENARIOS, Scenario
 from tests.faults.testbed import Testbed, ViolationError
 
@@ -63,7 +63,7 @@ def explore(name: str, selection: Selection) -> Report:
         # /dev/shm may forbid executable files.
         library = build_interposer(Path(stack.enter_context(tempfile.TemporaryDirectory())))
         home = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm"))).resolve()
-        disk = FaultyDisk(home, library)
+        disk = InterposedDisk(home, library)
         # The checkout comes last, because PYTHONPATH may select the compiled build.
         paths = filter(None, (os.environ.get("PYTHONPATH"), str(Path(__file__).parents[2])))
         variables = {**os.environ, **disk.environment, "PYTHONPATH": os.pathsep.join(paths)}

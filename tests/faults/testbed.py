@@ -17,7 +17,7 @@ from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.kv_pb2 import Event
 from rusd.testing.member_process import initial_cluster
 from rusd.testing.processes import ForkedProcess
-from tests.faults.disk import Call, Fault, FaultyDisk, Survivors
+from tests.faults.disk import Call, Fault, InterposedDisk, Survivors
 from tests.faults.model import ClusterModel
 from tests.support.members import Member, rusd_command
 from tests.support.methods import METHODS, UNARY_METHODS, WATCH_METHOD
@@ -83,7 +83,7 @@ class Testbed:
     From a fault until `crash`, any step may fail or give up. At all other times it must succeed.
     """
 
-    def __init__(self, home: Path, disk: FaultyDisk, size: int, flags: Sequence[str]) -> None:
+    def __init__(self, home: Path, disk: InterposedDisk, size: int, flags: Sequence[str]) -> None:
         """The first of the `size` members, the victim, has its data on `disk`, and the `flags`."""
         self.disk = disk
         self.directory = home / "healthy"

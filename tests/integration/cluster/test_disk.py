@@ -10,9 +10,9 @@ import pytest
 
 from rusd.runtime import syscalls
 from tests.support.cluster.child import HelperProcessError
-from tests.support.cluster.disk import SECTOR_BYTES, FaultyDisk
+from tests.support.cluster.disk import SECTOR_BYTES, FuseDisk
 
-StartDisk = Callable[..., tuple[FaultyDisk, Path]]
+StartDisk = Callable[..., tuple[FuseDisk, Path]]
 
 
 @pytest.fixture
@@ -20,10 +20,10 @@ def start_disk(tmp_path: Path) -> Iterator[StartDisk]:
     """Mounts disks that are removed after the test: `start_disk(seed, strict)`."""
     with ExitStack() as disks:
 
-        def start(seed: int, strict: bool = False) -> tuple[FaultyDisk, Path]:
+        def start(seed: int, strict: bool = False) -> tuple[FuseDisk, Path]:
             directory = tmp_path / f"disk{seed}"
             try:
-                disk = FaultyDisk(directory, seed, strict)
+                disk = FuseDisk(directory, seed, strict)
             except HelperProcessError as error:
                 pytest.skip(str(error))
             disks.callback(disk.close)

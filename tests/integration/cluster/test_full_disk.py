@@ -15,7 +15,7 @@ import pytest
 from rusd.mvcc.store.backend import scan
 from rusd.storage.engine import Engine
 from tests.support.cluster.child import HelperProcessError
-from tests.support.cluster.disk import FaultyDisk
+from tests.support.cluster.disk import FuseDisk
 
 FLUSH_SCRIPT = """
 import os, sys, time
@@ -58,7 +58,7 @@ os._exit(0)
 def test_flush_succeeds_after_a_full_disk_is_freed(tmp_path: Path) -> None:
     """Otherwise the WAL, which is truncated only after a flush, would grow until a restart."""
     try:
-        disk = FaultyDisk(tmp_path / "disk", seed=1)
+        disk = FuseDisk(tmp_path / "disk", seed=1)
     except HelperProcessError as error:
         pytest.skip(str(error))
     directory = tmp_path / "disk" / "member"

@@ -40,8 +40,13 @@ _ZERO_RANGE = 16
 _CAPACITY_BYTES: Final = 1 << 40
 
 
-class FaultyDisk:
-    """Controls a simulated disk. Raises HelperProcessError if FUSE cannot be mounted."""
+class FuseDisk:
+    """Controls a simulated disk. Raises HelperProcessError if FUSE cannot be mounted.
+
+    Unlike `InterposedDisk`, it keeps the unsynced writes apart, so a power loss can keep or tear
+    each of them. It also works for programs that bypass glibc, such as etcd. It cannot fail every
+    call, because the kernel serves most reads and lookups from its cache.
+    """
 
     def __init__(self, directory: Path, seed: int, strict: bool = False) -> None:
         """Creates the directory and mounts an empty disk on it."""

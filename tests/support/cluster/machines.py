@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from tests.support.certificates import Certificates
-from tests.support.cluster.disk import FaultyDisk
+from tests.support.cluster.disk import FuseDisk
 from tests.support.cluster.network import NamespaceNetwork
 from tests.support.members import Cluster, Member
 
@@ -40,7 +40,7 @@ class Machines:
         self._seed = seed
         self._strict = strict_disks
         self._member_count = 0
-        self.disks: dict[Member, FaultyDisk] = {}
+        self.disks: dict[Member, FuseDisk] = {}
         self.hosts: dict[Member, int] = {}
         self.network = NamespaceNetwork(3 + spare_hosts) if network else None
         hosts = self.network.addresses if self.network is not None else ()
@@ -70,7 +70,7 @@ class Machines:
             member.host = self.network.addresses[self._member_count]
         if has_faulty_disk:
             disk = self.directory / name / "disk"
-            self.disks[member] = FaultyDisk(disk, self._seed + self._member_count, self._strict)
+            self.disks[member] = FuseDisk(disk, self._seed + self._member_count, self._strict)
             member.data_dir = disk / "data"
         return member
 
