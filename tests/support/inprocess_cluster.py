@@ -52,17 +52,23 @@ class _NoElectionRandom(Random):
 
 
 class BlockableDisk:
-    """Lets a test block a member's WAL writes."""
+    """Lets a test block, fail and count the synced writes of a WAL."""
 
     def __init__(self, wal: Wal) -> None:
         self._gate = threading.Event()
         self.waiting = threading.Event()
         self._gate.set()
+        self.failure: OSError | None = None
+        """The error with which writes fail."""
+        self.write_count = 0
         self._wal_put, wal._write_frame = wal._write_frame, cast(Any, self._put)
 
     def _put(self, descriptor: int, data: bytes, offset: int) -> None:
         self.waiting.set()
         assert self._gate.wait(WAIT_TIMEOUT_S)
+        if self.failure is not None:
+            raise self.failure
+        self.write_count += 1
         self._wal_put(descriptor, data, offset)
 
     def block(self) -> None:

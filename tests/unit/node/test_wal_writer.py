@@ -15,31 +15,21 @@ from rusd.node.wal_writer import WalWriter
 from rusd.raft.message import Entry
 from rusd.storage.errors import WalDiskFullError
 from rusd.storage.wal import Wal
-from tests.support.inprocess_member import WAIT_TIMEOUT_S, until
+from tests.support.inprocess_cluster import BlockableDisk
+from tests.support.inprocess_member import until
 from tests.support.limits import SMALL_WAL
 
 
 class GatedWal:
-    """A WAL with a writer. Its fsyncs are counted, and block while `gate` is cleared."""
+    """A WAL with a writer, on a disk that the test controls."""
 
     def __init__(self, directory: Path) -> None:
         self.wal = Wal(directory, limits=SMALL_WAL)
-        self.gate = threading.Event()
-        self.syncs = 0
-        self.gate.set()
-        self.failure: OSError | None = None
+        self.disk = BlockableDisk(self.wal)
         self.failures: list[Exception] = []
         self.done: list[int] = []
-        self._wal_put, self.wal._write_frame = self.wal._write_frame, cast(Any, self._put)
         self.writer = WalWriter(self.wal, asyncio.get_running_loop(), self.failures.append)
         self._last = 0
-
-    def _put(self, descriptor: int, data: bytes, offset: int) -> None:
-        assert self.gate.wait(WAIT_TIMEOUT_S)
-        if self.failure is not None:
-            raise self.failure
-        self.syncs += 1
-        self._wal_put(descriptor, data, offset)
 
     def append(self, count: int = 1) -> None:
         """Submits `count` appends of one entry each. `done` records their indexes on completion."""
@@ -61,21 +51,21 @@ async def opened(directory: Path) -> AsyncIterator[GatedWal]:
     log.append()
     await until(lambda: log.done == [1], "the first entry")
     yield log
-    log.gate.set()
+    log.disk.unblock()
     await asyncio.get_running_loop().run_in_executor(None, log.writer.close)
     log.wal.close()
 
 
 async def test_queued_appends_share_fsync_and_complete_in_order(tmp_path: Path) -> None:
     async with opened(tmp_path) as log:
-        log.gate.clear()
+        log.disk.block()
         log.append(21)
         await asyncio.sleep(0.05)
         assert log.done == [1]
-        log.gate.set()
+        log.disk.unblock()
         await until(lambda: len(log.done) == 22, "all are done")
         assert log.done == list(range(1, 23))
-        assert log.syncs <= 3
+        assert log.disk.write_count <= 3
         assert [entry.index for entry in log.wal.entries(0)] == log.done
 
 
@@ -90,10 +80,10 @@ async def test_no_job_runs_or_completes_after_failure(tmp_path: Path, fails: str
         if fails == "job":
             log.submit(fail, 100)
         else:
-            log.failure = error
+            log.disk.failure = error
         log.append(3)
         await until(lambda: log.failures, "the failure is reported")
-        log.failure = None
+        log.disk.failure = None
         log.append()
         await asyncio.sleep(0.05)
         assert (log.failures, log.done, log.wal.last_index) == ([error], [1], 1)
