@@ -85,33 +85,33 @@ class FaultyTransport(PeerTransport):
 
     def __init__(
         self,
-        trio: "Trio",
+        cluster: "InProcessCluster",
         cluster_id: int,
         local_id: int,
         receive: Callable[[Sequence[Message]], None],
         *others: Any,
         **named: Any,
     ) -> None:
-        self.trio = trio
+        self.cluster = cluster
         self._member = local_id
 
         def received(messages: Sequence[Message]) -> None:
-            receive([message for message in messages if trio.passes(message)])
+            receive([message for message in messages if cluster.passes(message)])
 
         # A member whose connections the test has closed must not be taken for one that has exited.
         named["on_end"] = lambda _: None
         super().__init__(cluster_id, local_id, received, *others, **named)
 
     def send(self, messages: Iterable[Message]) -> None:
-        super().send([message for message in messages if self.trio.passes(message)])
+        super().send([message for message in messages if self.cluster.passes(message)])
 
     async def call(self, member: int, method: int, body: bytes, timeout: float) -> bytes:
-        if self.trio.is_cut(self._member, member):
+        if self.cluster.is_cut(self._member, member):
             raise PeerUnreachableError("cut")
         return await super().call(member, method, body, timeout)
 
 
-class TrioMember(RunningMember):
+class ClusterMember(RunningMember):
     """A member of the three-member test cluster."""
 
     peers: FaultyTransport
@@ -169,13 +169,13 @@ class TrioMember(RunningMember):
         )
 
 
-class Trio:
+class InProcessCluster:
     """A three-member test cluster and its network, indexed by member ID."""
 
     def __init__(self, limits: ProposalLimits, environment: Environment) -> None:
         self.environment = environment
         self._limits = limits
-        self.members: dict[int, TrioMember] = {}
+        self.members: dict[int, ClusterMember] = {}
         self.member_rows = {
             id_: MemberRow(ID=id_, name=f"m{id_}", peerURLs=[f"http://127.0.0.1:{port}"])
             for id_, port in zip(MEMBER_IDS, free_ports(len(MEMBER_IDS)), strict=True)
@@ -185,10 +185,10 @@ class Trio:
         self.dropped: list[Message] = []
         """The messages that were dropped since the last `heal`."""
 
-    def __iter__(self) -> Iterator[TrioMember]:
+    def __iter__(self) -> Iterator[ClusterMember]:
         return iter(self.members.values())
 
-    def __getitem__(self, member: int) -> TrioMember:
+    def __getitem__(self, member: int) -> ClusterMember:
         return self.members[member]
 
     def is_cut(self, sender: int, to: int) -> bool:
@@ -226,14 +226,16 @@ class Trio:
         self.dropped.clear()
         self.drop_messages(0)
 
-    async def start(self, id_: int, directory: Path, level: int = MAX_FEATURE_LEVEL) -> TrioMember:
+    async def start(
+        self, id_: int, directory: Path, level: int = MAX_FEATURE_LEVEL
+    ) -> ClusterMember:
         """Starts a member on a data directory, which is empty for a new member. `level` is the
         highest feature level that it supports.
         """
         self.members[id_] = member = await _start_member(self, id_, directory, self._limits, level)
         return member
 
-    async def rejoin_empty(self, id_: int, directory: Path) -> TrioMember:
+    async def rejoin_empty(self, id_: int, directory: Path) -> ClusterMember:
         """Starts a member that has lost its data with its original flags, as an operator would. It
         rejoins with a new member ID.
         """
@@ -256,7 +258,7 @@ class Trio:
             random=_NoElectionRandom(),
             create_peer_transport=partial(FaultyTransport, self),
         )
-        member = await TrioMember.open_at(
+        member = await ClusterMember.open_at(
             directory, *flags, environment=environment, hooks=StartupHooks(listen)
         )
         member.disk = BlockableDisk(member.wal)
@@ -266,12 +268,12 @@ class Trio:
 
     async def restart(
         self, id_: int, directory: Path, level: int = MAX_FEATURE_LEVEL
-    ) -> TrioMember:
+    ) -> ClusterMember:
         """Stops a member, and starts it on the same or another data directory."""
         await stop_member(self[id_])
         return await self.start(id_, directory, level)
 
-    async def elect(self, id_: int) -> TrioMember:
+    async def elect(self, id_: int) -> ClusterMember:
         """Makes a member the leader of all members that it reaches, by expiring their election
         timeouts.
         """
@@ -305,7 +307,7 @@ class Trio:
         await until(all_know, f"all know that {id_} leads")
         return member
 
-    async def depose(self, id_: int) -> TrioMember:
+    async def depose(self, id_: int) -> ClusterMember:
         """Partitions the leader, and ticks it until it steps down."""
         self.isolate(id_)
         self[id_].tick(2 * ELECTION_TICKS)
@@ -368,22 +370,22 @@ class Trio:
 
 
 async def _start_member(
-    trio: Trio, id_: int, directory: Path, limits: ProposalLimits, level: int
-) -> TrioMember:
-    local = trio.member_rows[id_]
-    others = tuple(row for row in trio.member_rows.values() if row is not local)
+    cluster: InProcessCluster, id_: int, directory: Path, limits: ProposalLimits, level: int
+) -> ClusterMember:
+    local = cluster.member_rows[id_]
+    others = tuple(row for row in cluster.member_rows.values() if row is not local)
     identity = (
         None if (directory / "member").exists() else MemberIdentity(CLUSTER_ID, local, others)
     )
     with patch.object(StartupProcedure, "run", AsyncMock(return_value=identity)):
-        member = await TrioMember.open_at(
+        member = await ClusterMember.open_at(
             directory,
             f"--initial-advertise-peer-urls={local.peerURLs[0]}",
             environment=replace(
-                trio.environment,
+                cluster.environment,
                 has_tick_timer=False,
                 random=_NoElectionRandom(),
-                create_peer_transport=partial(FaultyTransport, trio),
+                create_peer_transport=partial(FaultyTransport, cluster),
                 max_feature_level=level,
             ),
             limits=limits,
@@ -395,18 +397,18 @@ async def _start_member(
     return member
 
 
-async def _stop_all(trio: Trio) -> None:
-    for member in trio:
+async def _stop_all(cluster: InProcessCluster) -> None:
+    for member in cluster:
         await stop_member(member)
 
 
-async def stop_member(member: TrioMember) -> None:
+async def stop_member(member: ClusterMember) -> None:
     member.disk.unblock()
     member.proposer.fail_all()
     await member.stop()
 
 
-async def wait_until_member_ready(leader: TrioMember, member: TrioMember) -> None:
+async def wait_until_member_ready(leader: ClusterMember, member: ClusterMember) -> None:
     """Waits until `member` is ready to serve, while ticking the leader."""
     joining = asyncio.create_task(member.wait_until_ready())
 
@@ -419,42 +421,42 @@ async def wait_until_member_ready(leader: TrioMember, member: TrioMember) -> Non
 
 
 @asynccontextmanager
-async def running_trio(
+async def inprocess_cluster(
     directory: Path,
     limits: ProposalLimits | None = None,
     environment: Environment = REAL_ENVIRONMENT,
-) -> AsyncIterator[Trio]:
+) -> AsyncIterator[InProcessCluster]:
     """Runs three connected members with member 1 as the leader. Timeouts are long unless `limits`
     is given.
     """
     limits = limits or ProposalLimits(request_timeout_s=WAIT_TIMEOUT_S)
-    trio = Trio(limits, environment)
+    cluster = InProcessCluster(limits, environment)
     async with AsyncExitStack() as stack:
-        stack.push_async_callback(_stop_all, trio)
+        stack.push_async_callback(_stop_all, cluster)
         for id_ in MEMBER_IDS:
-            await trio.start(id_, directory / str(id_))
+            await cluster.start(id_, directory / str(id_))
         await until(
             lambda: all(
                 member.consensus.raft_transport.is_reachable(other)
-                for member in trio
+                for member in cluster
                 for other in set(MEMBER_IDS) - {member.id}
             ),
             "all are connected",
         )
-        await trio.reset()
-        yield trio
-        for member in trio:
+        await cluster.reset()
+        yield cluster
+        for member in cluster:
             assert member.failures == []
 
 
-class SharedTrio:
+class SharedCluster:
     """A three-member cluster with its own event loop, which several tests use in sequence."""
 
     def __init__(self, directory: Path, limits: ProposalLimits | None = None) -> None:
         self._runner = asyncio.Runner(loop_factory=uvloop.new_event_loop)
-        self._members = running_trio(directory, limits)
+        self._members = inprocess_cluster(directory, limits)
         self._unhandled: list[dict[str, Any]] = []
-        self.trio: Trio = self._run(self._members.__aenter__())
+        self.cluster: InProcessCluster = self._run(self._members.__aenter__())
 
     def _run(self, work: Coroutine[Any, Any, Any]) -> Any:
         loop = self._runner.get_loop()
@@ -467,7 +469,7 @@ class SharedTrio:
         """Resets the cluster to healthy with member 1 as the leader, and runs a test on it."""
 
         async def played() -> None:
-            await self.trio.reset()
+            await self.cluster.reset()
             await test
 
         self._run(played())

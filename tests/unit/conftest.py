@@ -11,23 +11,23 @@ import uvloop
 
 if TYPE_CHECKING:
     from tests.support.dns_server import SrvZone
-    from tests.support.inprocess_cluster import SharedTrio, Trio
+    from tests.support.inprocess_cluster import InProcessCluster, SharedCluster
 
 
 @pytest.fixture(scope="module")
-def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator["SharedTrio"]:
-    """The three-member cluster behind `trio` with its event loop, shared by a module's tests."""
-    from tests.support.inprocess_cluster import SharedTrio
+def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator["SharedCluster"]:
+    """The three-member cluster behind `cluster` with its event loop, shared by a module's tests."""
+    from tests.support.inprocess_cluster import SharedCluster
 
-    opened = SharedTrio(tmp_path_factory.mktemp("trio"))
+    opened = SharedCluster(tmp_path_factory.mktemp("cluster"))
     yield opened
     opened.close()
 
 
 @pytest.fixture
-def trio(stage: "SharedTrio") -> "Trio":
+def cluster(shared_cluster: "SharedCluster") -> "InProcessCluster":
     """A healthy three-member cluster with member 1 as the leader, shared by a module's tests."""
-    return stage.trio
+    return shared_cluster.cluster
 
 
 @pytest.fixture
@@ -48,16 +48,16 @@ def zone(monkeypatch: pytest.MonkeyPatch) -> Iterator["Callable[[SrvZone], None]
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
-    """Runs a coroutine test in a new event loop, or in that of its `trio`. An unhandled exception
+    """Runs a coroutine test in a new event loop, or that of its `cluster`. An unhandled exception
     in the loop fails the test.
     """
     if not inspect.iscoroutinefunction(pyfuncitem.obj):
         return None
     names = inspect.signature(pyfuncitem.obj).parameters
     test = pyfuncitem.obj(**{name: pyfuncitem.funcargs[name] for name in names})
-    stage: Any = pyfuncitem.funcargs.get("stage")
-    if stage is not None:
-        stage.run_test(test)
+    shared_cluster: Any = pyfuncitem.funcargs.get("shared_cluster")
+    if shared_cluster is not None:
+        shared_cluster.run_test(test)
         return True
     unhandled: list[dict[str, Any]] = []
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:

@@ -29,7 +29,7 @@ from rusd.pb.rpc_pb2 import (
 from rusd.runtime.log import Logger
 from rusd.wire.grpc import Code, Status
 from rusd.wire.service import UnaryMethod
-from tests.support.inprocess_cluster import running_trio
+from tests.support.inprocess_cluster import inprocess_cluster
 from tests.support.inprocess_member import RunningMember, running, unary_call, until
 from tests.support.users import IdentifiedClient, accepts_token
 from tests.unit.auth.test_password_hasher import suspended_worker
@@ -237,8 +237,8 @@ async def test_setting_same_password_keeps_tokens_valid(tmp_path: Path) -> None:
 
 async def test_login_without_leader_fails_with_retryable_error(tmp_path: Path) -> None:
     """Go's client cancels its watches if a login fails with one of etcd's own messages."""
-    async with running_trio(tmp_path, ProposalLimits(request_timeout_s=0.2)) as trio:
-        member = await trio.depose(1)
+    async with inprocess_cluster(tmp_path, ProposalLimits(request_timeout_s=0.2)) as cluster:
+        member = await cluster.depose(1)
         response = await member.request(AuthenticateRequest(name="root", password="root"))
         assert response.code == Code.UNAVAILABLE
         assert response.message.startswith("login failed: etcdserver: ")

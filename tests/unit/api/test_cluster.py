@@ -31,7 +31,7 @@ from rusd.statemachine.membership import (
     TooManyLearnersError,
 )
 from rusd.wire.grpc import Code, Status
-from tests.support.inprocess_cluster import Trio
+from tests.support.inprocess_cluster import InProcessCluster
 from tests.support.inprocess_member import running
 
 
@@ -57,14 +57,14 @@ async def test_membership_change_returns_updated_member_list(tmp_path: Path) -> 
         assert await member.request(MemberPromoteRequest(ID=9)) == unknown
 
 
-async def test_linearizable_member_list_waits_for_quorum(trio: Trio) -> None:
-    trio.isolate(1)
-    assert len((await trio[1].request(MemberListRequest())).members) == 3
-    waiting = asyncio.ensure_future(trio[1].request(MemberListRequest(linearizable=True)))
+async def test_linearizable_member_list_waits_for_quorum(cluster: InProcessCluster) -> None:
+    cluster.isolate(1)
+    assert len((await cluster[1].request(MemberListRequest())).members) == 3
+    waiting = asyncio.ensure_future(cluster[1].request(MemberListRequest(linearizable=True)))
     await asyncio.sleep(0.05)
     assert not waiting.done()
-    trio.heal()
-    await trio.elect(2)
+    cluster.heal()
+    await cluster.elect(2)
     assert len((await waiting).members) == 3
 
 

@@ -17,7 +17,7 @@ from tests.support.api.interceptor_harness import (
     WATCH,
     InterceptorHarness,
 )
-from tests.support.inprocess_cluster import Trio
+from tests.support.inprocess_cluster import InProcessCluster
 from tests.support.inprocess_member import until
 
 REQUIRE_LEADER = {b"hasleader": b"true"}
@@ -29,12 +29,12 @@ def put(key: bytes = b"k") -> bytes:
 
 
 async def test_only_require_leader_calls_are_rejected_without_leader(
-    trio: Trio,
+    cluster: InProcessCluster,
 ) -> None:
-    harness = InterceptorHarness(trio[1])
+    harness = InterceptorHarness(cluster[1])
     assert harness.dispatcher.gate is None, "with a leader, calls bypass the interceptor"
     assert await harness.call(PUT, put(), REQUIRE_LEADER) == [SERVED]
-    await trio.depose(1)
+    await cluster.depose(1)
     assert await harness.call(
         PUT, put(), REQUIRE_LEADER, NO_METADATA, REQUIRE_LEADER_FALSE, REQUIRE_LEADER
     ) == [
@@ -54,16 +54,16 @@ async def test_only_require_leader_calls_are_rejected_without_leader(
     handler.message(b"too late")
     passed, _ = harness.open(WATCH, NO_METADATA)
     assert (passed.final_statuses, len(harness.opened_handlers)) == ([], 1)
-    trio.heal()
-    await trio.elect(2)
+    cluster.heal()
+    await cluster.elect(2)
     assert harness.dispatcher.gate is None
     assert await harness.call(PUT, put(), REQUIRE_LEADER) == [SERVED]
 
 
 async def test_require_leader_streams_end_after_three_election_timeouts(
-    trio: Trio,
+    cluster: InProcessCluster,
 ) -> None:
-    harness = InterceptorHarness(trio[1])
+    harness = InterceptorHarness(cluster[1])
     (wants, handler), (ended, kept), (does_not, _) = (
         harness.open(WATCH, metadata) for metadata in (REQUIRE_LEADER, REQUIRE_LEADER, NO_METADATA)
     )
@@ -74,7 +74,7 @@ async def test_require_leader_streams_end_after_three_election_timeouts(
     asyncio.get_running_loop().call_later(
         2.9 * ELECTION_TIMEOUT_S, lambda: earlier.append(bool(wants.final_statuses))
     )
-    await trio.depose(1)
+    await cluster.depose(1)
     await until(lambda: wants.final_statuses, "it ends")
     assert earlier == [False]
     assert wants.final_statuses == [errors.NO_LEADER]
@@ -82,32 +82,34 @@ async def test_require_leader_streams_end_after_three_election_timeouts(
     assert kept is not handler
     assert (ended.final_statuses, harness.opened_handlers[1].events) == ([None], [])
     assert (does_not.final_statuses, harness.opened_handlers[2].events) == ([], [])
-    trio[1].replica.notify_conf_change()
+    cluster[1].replica.notify_conf_change()
     late, _ = harness.open(WATCH, REQUIRE_LEADER)
     assert late.final_statuses == [errors.NO_LEADER], "streams are held only at the beginning"
 
 
-async def test_require_leader_streams_survive_a_quick_election(trio: Trio) -> None:
-    harness = InterceptorHarness(trio[1])
+async def test_require_leader_streams_survive_a_quick_election(cluster: InProcessCluster) -> None:
+    harness = InterceptorHarness(cluster[1])
     harness.interceptor._no_leader_timeout_s = 60
     client, _ = harness.open(WATCH, REQUIRE_LEADER)
     for _ in range(2):  # each leaderless period has its own timeout
-        await trio.depose(1)
+        await cluster.depose(1)
         timer = harness.interceptor._no_leader_timer
         assert timer is not None
         assert not timer.cancelled()
-        trio.heal()
-        await trio.elect(2)
+        cluster.heal()
+        await cluster.elect(2)
         assert timer.cancelled()
-        await trio.reset()
+        await cluster.reset()
         assert harness.interceptor._no_leader_timer is None
         assert not client.final_statuses
 
 
-async def test_stream_opened_during_election_waits_for_new_leader(trio: Trio) -> None:
-    harness = InterceptorHarness(trio[1])
+async def test_stream_opened_during_election_waits_for_new_leader(
+    cluster: InProcessCluster,
+) -> None:
+    harness = InterceptorHarness(cluster[1])
     harness.interceptor._no_leader_timeout_s = harness.interceptor._leader_grace_period_s = 60
-    await trio.depose(1)
+    await cluster.depose(1)
     (waits, handler), (gone, left), (greedy, floods) = (
         harness.open(WATCH, REQUIRE_LEADER) for _ in range(3)
     )
@@ -123,8 +125,8 @@ async def test_stream_opened_during_election_waits_for_new_leader(trio: Trio) ->
         [errors.NO_LEADER],
         [],
     )
-    trio.heal()
-    await trio.elect(2)
+    cluster.heal()
+    await cluster.elect(2)
     await until(lambda: harness.opened_handlers, "it is opened")
     handler.writable()
     handler.closed()
@@ -134,26 +136,28 @@ async def test_stream_opened_during_election_waits_for_new_leader(trio: Trio) ->
     assert not waits.final_statuses
 
 
-async def test_streams_wait_for_first_leader_after_startup(trio: Trio) -> None:
-    await trio.depose(1)
-    harness = InterceptorHarness(trio[1])
+async def test_streams_wait_for_first_leader_after_startup(cluster: InProcessCluster) -> None:
+    await cluster.depose(1)
+    harness = InterceptorHarness(cluster[1])
     waits, _handler = harness.open(WATCH, REQUIRE_LEADER)
     assert (waits.final_statuses, harness.opened_handlers) == ([], [])
     await until(lambda: waits.final_statuses, "the wait for a leader ends")
     assert waits.final_statuses == [errors.NO_LEADER]
 
 
-async def test_shutdown_ends_streams_waiting_for_leader(trio: Trio) -> None:
-    harness = InterceptorHarness(trio[1])
+async def test_shutdown_ends_streams_waiting_for_leader(cluster: InProcessCluster) -> None:
+    harness = InterceptorHarness(cluster[1])
     harness.interceptor._no_leader_timeout_s = harness.interceptor._leader_grace_period_s = 60
-    await trio.depose(1)
+    await cluster.depose(1)
     waits, _handler = harness.open(WATCH, REQUIRE_LEADER)
     harness.interceptor.stop()
     assert waits.final_statuses == [errors.STOPPED]
 
 
-async def test_learner_serves_only_serializable_reads_status_and_snapshot(trio: Trio) -> None:
-    member = trio[3]
+async def test_learner_serves_only_serializable_reads_status_and_snapshot(
+    cluster: InProcessCluster,
+) -> None:
+    member = cluster[3]
     row = member.applier.membership.members[3]
     harness = InterceptorHarness(member)
     row.isLearner = True
@@ -180,9 +184,9 @@ async def test_learner_serves_only_serializable_reads_status_and_snapshot(trio: 
 
 @pytest.mark.parametrize("metadata", [REQUIRE_LEADER, NO_METADATA])
 async def test_learner_without_leader_rejects_require_leader_calls(
-    trio: Trio, metadata: dict[bytes, bytes]
+    cluster: InProcessCluster, metadata: dict[bytes, bytes]
 ) -> None:
-    member = await trio.depose(1)
+    member = await cluster.depose(1)
     row = member.applier.membership.members[1]
     harness = InterceptorHarness(member)
     row.isLearner = True

@@ -27,7 +27,7 @@ from rusd.statemachine.entry import RequestKind
 from rusd.wire.grpc import Status
 from rusd.wire.service import StreamMethod
 from tests.support.api.fakes import RecordedStream
-from tests.support.inprocess_cluster import Trio, TrioMember, put_revision
+from tests.support.inprocess_cluster import ClusterMember, InProcessCluster, put_revision
 from tests.support.inprocess_member import (
     ResponseRecorder,
     RunningMember,
@@ -185,14 +185,14 @@ async def test_range_stream_matches_range_and_respects_backpressure(
         assert (len(whole.kvs), whole.more, whole.count) == (90, True, 95)
 
 
-async def lagging_follower(trio: Trio, value: bytes) -> TrioMember:
+async def lagging_follower(cluster: InProcessCluster, value: bytes) -> ClusterMember:
     """Returns a follower that has not applied an acknowledged put."""
-    await trio[2].propose(RequestKind.PUT, PutRequest(key=b"lags", value=b"old"))
-    trio[2].stall_apply()
+    await cluster[2].propose(RequestKind.PUT, PutRequest(key=b"lags", value=b"old"))
+    cluster[2].stall_apply()
     caller = ResponseRecorder()
-    trio[1].put(caller, 1, b"lags", value)
+    cluster[1].put(caller, 1, b"lags", value)
     put_revision(await caller.wait_response(1))
-    return trio[2]
+    return cluster[2]
 
 
 SERIALIZABLE = RangeRequest(key=b"lags", serializable=True)
@@ -204,8 +204,8 @@ def read_only_txn(*ranges: RangeRequest) -> TxnRequest:
     return TxnRequest(success=[RequestOp(request_range=each) for each in ranges])
 
 
-async def test_linearizable_range_stream_sees_acknowledged_write(trio: Trio) -> None:
-    member = await lagging_follower(trio, b"newest")
+async def test_linearizable_range_stream_sees_acknowledged_write(cluster: InProcessCluster) -> None:
+    member = await lagging_follower(cluster, b"newest")
     serializable, _ = open_stream(member, SERIALIZABLE)
     waiting, _ = open_stream(member, LINEARIZABLE[0])
     closed, handler = open_stream(member, LINEARIZABLE[0])
@@ -213,7 +213,7 @@ async def test_linearizable_range_stream_sees_acknowledged_write(trio: Trio) -> 
     await until(lambda: serializable.final_statuses, "the serializable one")
     await asyncio.sleep(0.05)
     assert (waiting.sent, waiting.final_statuses) == ([], [])
-    trio[2].resume_apply()
+    cluster[2].resume_apply()
     await until(lambda: waiting.final_statuses, "the linearizable one")
     values = [
         kv.value
@@ -225,18 +225,18 @@ async def test_linearizable_range_stream_sees_acknowledged_write(trio: Trio) -> 
     assert closed.sent == []
 
 
-async def test_linearizable_reads_survive_leader_change(trio: Trio) -> None:
-    member = trio[2]
-    trio.drop_messages(MessageKind.READ_INDEX, 1)
+async def test_linearizable_reads_survive_leader_change(cluster: InProcessCluster) -> None:
+    member = cluster[2]
+    cluster.drop_messages(MessageKind.READ_INDEX, 1)
     waiting = [
         asyncio.ensure_future(member.request_all(*LINEARIZABLE)),
         asyncio.ensure_future(member.request_all(read_only_txn(LINEARIZABLE[0]))),
     ]
     client, _ = open_stream(member, LINEARIZABLE[0])
     await until(
-        lambda: trio[2].consensus.read_index._inflight_reads, "a ReadIndex request is in flight"
+        lambda: cluster[2].consensus.read_index._inflight_reads, "a ReadIndex request is in flight"
     )
-    await trio.elect(3)
+    await cluster.elect(3)
     responses = [*await waiting[0], *await waiting[1]]
     assert [type(response) for response in responses] == [RangeResponse, RangeResponse, TxnResponse]
     await until(lambda: client.final_statuses, "the stream's end")

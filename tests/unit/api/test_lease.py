@@ -17,7 +17,7 @@ from rusd.pb.rpc_pb2 import (
 )
 from rusd.statemachine.entry import RequestKind
 from tests.support.api.fakes import RecordedStream
-from tests.support.inprocess_cluster import BlockableDisk, Trio, running_trio
+from tests.support.inprocess_cluster import BlockableDisk, InProcessCluster, inprocess_cluster
 from tests.support.inprocess_member import (
     CLUSTER_ID,
     MEMBER_ID,
@@ -114,42 +114,42 @@ async def test_congested_keep_alive_stream_responds_to_every_renewal(tmp_path: P
 
 
 async def test_follower_lists_acknowledged_leases_and_reports_leader_ttl(
-    trio: Trio,
+    cluster: InProcessCluster,
 ) -> None:
-    await trio.wait_until_synced()
-    trio[2].stall_apply()
-    await trio[1].grant(3, 100)
-    listed = asyncio.ensure_future(trio[2].request(LeaseLeasesRequest()))
+    await cluster.wait_until_synced()
+    cluster[2].stall_apply()
+    await cluster[1].grant(3, 100)
+    listed = asyncio.ensure_future(cluster[2].request(LeaseLeasesRequest()))
     await asyncio.sleep(0.05)
     assert not listed.done()
-    trio[2].resume_apply()
+    cluster[2].resume_apply()
     assert [lease.ID for lease in (await listed).leases] == [3]
 
     keys = {b"%01000d" % number for number in range(1200)}  # more than fit in a call
     caller = ResponseRecorder()
     for tag, key in enumerate(keys):
-        trio[1].submit(RequestKind.PUT, PutRequest(key=key, lease=3), caller, tag)
+        cluster[1].submit(RequestKind.PUT, PutRequest(key=key, lease=3), caller, tag)
     await caller.wait_response(len(keys) - 1)
-    trio[1].clock.now += 30
-    trio[3].clock.now += 70
-    shown = await trio[2].request(LeaseTimeToLiveRequest(ID=3, keys=True))
+    cluster[1].clock.now += 30
+    cluster[3].clock.now += 70
+    shown = await cluster[2].request(LeaseTimeToLiveRequest(ID=3, keys=True))
     assert (shown.TTL, shown.grantedTTL, set(shown.keys)) == (70, 100, keys)
-    assert list((await trio[2].request(LeaseTimeToLiveRequest(ID=3))).keys) == []
-    assert (await trio[2].request(LeaseTimeToLiveRequest(ID=999))).TTL == -1
+    assert list((await cluster[2].request(LeaseTimeToLiveRequest(ID=3))).keys) == []
+    assert (await cluster[2].request(LeaseTimeToLiveRequest(ID=999))).TTL == -1
 
 
 async def test_keep_alive_stream_fails_without_leader(tmp_path: Path) -> None:
-    async with running_trio(tmp_path, ProposalLimits(request_timeout_s=0.2)) as trio:
-        stream, handler = open_keep_alive(await trio.depose(1))
+    async with inprocess_cluster(tmp_path, ProposalLimits(request_timeout_s=0.2)) as cluster:
+        stream, handler = open_keep_alive(await cluster.depose(1))
         handler.message(keep_alive_request(1))
         await until(lambda: stream.final_statuses, "the end")
         assert stream.final_statuses == [errors.NO_LEADER]
 
 
-async def test_pending_renewals_are_bounded_by_the_memory(trio: Trio) -> None:
-    memory = trio[2].services.pipeline.memory
+async def test_pending_renewals_are_bounded_by_the_memory(cluster: InProcessCluster) -> None:
+    memory = cluster[2].services.pipeline.memory
     memory.resize(1 << 20)
-    stream, handler = open_keep_alive(trio[2])
+    stream, handler = open_keep_alive(cluster[2])
     for _ in range(1500):
         handler.message(keep_alive_request(1))
     assert memory.reserved_bytes
@@ -161,11 +161,11 @@ async def test_pending_renewals_are_bounded_by_the_memory(trio: Trio) -> None:
     await until(lambda: not memory.reserved_bytes, "the memory is released")
 
 
-async def test_follower_forwards_renewals_to_leader(trio: Trio) -> None:
-    await trio[2].grant(1, 100)
-    await trio.wait_until_synced()
-    stream, handler = open_keep_alive(trio[2])
-    trio[1].clock.now += 60
+async def test_follower_forwards_renewals_to_leader(cluster: InProcessCluster) -> None:
+    await cluster[2].grant(1, 100)
+    await cluster.wait_until_synced()
+    stream, handler = open_keep_alive(cluster[2])
+    cluster[1].clock.now += 60
     for lease in (1, 999, 1):
         handler.message(keep_alive_request(lease))
     handler.half_closed()
@@ -173,4 +173,4 @@ async def test_follower_forwards_renewals_to_leader(trio: Trio) -> None:
     responses = map(LeaseKeepAliveResponse.FromString, await stream.messages(3))
     assert sorted((each.ID, each.TTL) for each in responses) == [(1, 100), (1, 100), (999, 0)]
     assert stream.final_statuses == [None]
-    assert trio[1].lessor.seconds_left(trio[1].lessor.get(1)) == 100
+    assert cluster[1].lessor.seconds_left(cluster[1].lessor.get(1)) == 100

@@ -17,7 +17,7 @@ from rusd.pb.rpc_pb2 import (
     TxnRequest,
 )
 from rusd.runtime.replicated_rules import KeyCountRules
-from tests.support.inprocess_cluster import Trio
+from tests.support.inprocess_cluster import InProcessCluster
 from tests.support.inprocess_member import ResponseRecorder, running, unary_call, until
 from tests.support.mvcc.slow_disk import SlowDisk
 
@@ -92,9 +92,9 @@ async def test_prefetch_is_bounded_and_fair_and_regains_its_capacity(tmp_path: P
         assert not disk.has_blocked
 
 
-async def test_follower_loads_values_before_it_applies_an_entry(trio: Trio) -> None:
-    leader = trio[1]
-    follower = trio[2]
+async def test_follower_loads_values_before_it_applies_an_entry(cluster: InProcessCluster) -> None:
+    leader = cluster[1]
+    follower = cluster[2]
     for request in (
         TxnRequest(compare=[IS_STORED] * 20, success=[PUT]),  # too long to be parsed in advance
         PutRequest(key=b"a", ignore_value=True),
@@ -113,13 +113,13 @@ async def test_follower_loads_values_before_it_applies_an_entry(trio: Trio) -> N
 
 @pytest.mark.parametrize("key_count", [1, KeyCountRules().max_small_request_keys + 1])
 async def test_follower_that_cannot_start_a_thread_applies_the_same(
-    trio: Trio, monkeypatch: pytest.MonkeyPatch, key_count: int
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch, key_count: int
 ) -> None:
     def refuse(*_: object) -> None:
         raise RuntimeError("can't start new thread")
 
-    leader = trio[1]
-    follower = trio[2]
+    leader = cluster[1]
+    follower = cluster[2]
     await follower.request_all(*[PutRequest(key=b"k%d" % n, value=VALUE) for n in range(key_count)])
     monkeypatch.setattr(SlowDisk(follower.keyspace), "submit", refuse)
     are_stored = Compare(key=b"k", range_end=b"l", target=Compare.VALUE, value=VALUE)

@@ -19,7 +19,7 @@ from rusd.wire.service import StreamHandler, StreamMethod
 from tests.support.api.fakes import RecordedStream
 from tests.support.api.interceptor_harness import SNAPSHOT, WATCH, InterceptorHarness
 from tests.support.declared_rpcs import RPCS
-from tests.support.inprocess_cluster import Trio, running_trio
+from tests.support.inprocess_cluster import InProcessCluster, inprocess_cluster
 from tests.support.inprocess_member import RunningMember, running, until
 from tests.support.users import AuthUsers
 
@@ -44,24 +44,24 @@ def _use_simple_tokens(member: RunningMember) -> None:
 @asynccontextmanager
 async def _cluster_with_lagging_member(
     directory: Path, *, jwt: bool = False, auth_applied: bool = True
-) -> AsyncIterator[tuple[Trio, bytes]]:
+) -> AsyncIterator[tuple[InProcessCluster, bytes]]:
     """Yields a cluster, and the token of a new root user whose entries member 3 has not
     received.
     """
-    async with running_trio(directory) as trio:
-        users = AuthUsers(trio[1])
+    async with inprocess_cluster(directory) as cluster:
+        users = AuthUsers(cluster[1])
         await users.set_up()
         if not auth_applied:
             await users.disable()
-        await trio.wait_until_synced()
-        trio.isolate(3)
+        await cluster.wait_until_synced()
+        cluster.isolate(3)
         if not auth_applied:
             await users.enable()
         await users.add("new")
         await users.request(
             "root", RequestKind.USER_GRANT_ROLE, AuthUserGrantRoleRequest(user="new", role="root")
         )
-        authority = trio[3].applier.auth_applier
+        authority = cluster[3].applier.auth_applier
         if jwt:
             key = directory / "key"
             key.write_text(secrets.token_hex())
@@ -70,14 +70,14 @@ async def _cluster_with_lagging_member(
             )
             token = authority.tokens.sign(users.store.identity("new"))
         else:
-            index = trio[1].replica.applied_index
-            _use_simple_tokens(trio[3])
+            index = cluster[1].replica.applied_index
+            _use_simple_tokens(cluster[3])
             authority.tokens.add(TokenRecord("new", secret_digest("secret"), b""), index)
             token = f"secret.{index}"
         try:
-            yield trio, token.encode()
+            yield cluster, token.encode()
         finally:
-            trio.heal()
+            cluster.heal()
 
 
 @pytest.mark.parametrize("auth_applied", [True, False])
@@ -87,12 +87,12 @@ async def test_stream_waits_until_its_token_is_applied(
     tmp_path: Path, jwt: bool, auth_applied: bool
 ) -> None:
     async with _cluster_with_lagging_member(tmp_path, jwt=jwt, auth_applied=auth_applied) as (
-        trio,
+        cluster,
         token,
     ):
-        watch, handler = _open(trio[3], WATCH, token)
+        watch, handler = _open(cluster[3], WATCH, token)
         handler.message(_CREATE_WATCH_REQUEST)
-        harness = InterceptorHarness(trio[3])
+        harness = InterceptorHarness(cluster[3])
         snapshot, _handler = harness.open(SNAPSHOT, {b"token": token})
         assert (
             watch.sent,
@@ -101,10 +101,10 @@ async def test_stream_waits_until_its_token_is_applied(
             harness.opened_handlers,
         ) == ([], [], [], [])
 
-        trio.heal()
+        cluster.heal()
 
         def caught_up() -> bool:
-            trio[1].tick()
+            cluster[1].tick()
             return bool(watch.sent and harness.opened_handlers)
 
         await until(caught_up, "the streams are opened")
@@ -116,8 +116,8 @@ async def test_stream_waits_until_its_token_is_applied(
 
 async def test_any_number_of_streams_wait_with_bounded_messages(tmp_path: Path) -> None:
     retry = [errors.TIMEOUT_WAIT_APPLIED_INDEX]
-    async with _cluster_with_lagging_member(tmp_path) as (trio, token):
-        harness = InterceptorHarness(trio[3])
+    async with _cluster_with_lagging_member(tmp_path) as (cluster, token):
+        harness = InterceptorHarness(cluster[3])
         metadata = {b"token": token}
         (flooding, handler), *_, (timed_out, _) = (
             harness.open(WATCH, metadata) for _ in range(1100)
@@ -126,7 +126,7 @@ async def test_any_number_of_streams_wait_with_bounded_messages(tmp_path: Path) 
             handler.message(b"")
         assert (flooding.final_statuses, timed_out.final_statuses) == (retry, [])
 
-        trio[3].consensus.read_index.fail_all(ReadTimeoutError)
+        cluster[3].consensus.read_index.fail_all(ReadTimeoutError)
         await until(lambda: timed_out.final_statuses, "the wait fails")
         assert timed_out.final_statuses == retry
 

@@ -17,7 +17,7 @@ from rusd.pb.rpc_pb2 import (
     RangeResponse,
 )
 from rusd.statemachine.entry import RequestKind
-from tests.support.inprocess_cluster import running_trio, stop_member, wait_until_member_ready
+from tests.support.inprocess_cluster import inprocess_cluster, stop_member, wait_until_member_ready
 from tests.support.inprocess_member import MEMBER_ID, RunningMember, running, until
 from tests.unit.maintenance.test_space_quota_recovery import QUOTA_FLAG, overwrite_key
 
@@ -85,9 +85,9 @@ async def test_alarm_of_another_member_is_cleared_only_by_the_leader_after_a_lon
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(space_quota_recovery, "_MEMBER_DOWN_TIMEOUT_S", 0.0)
-    async with running_trio(tmp_path) as trio:
-        leader = trio[1]
-        follower = trio[2]
+    async with inprocess_cluster(tmp_path) as cluster:
+        leader = cluster[1]
+        follower = cluster[2]
         for member in (leader, follower):
             member.start()
             await wait_until_member_ready(leader, member)
@@ -97,9 +97,9 @@ async def test_alarm_of_another_member_is_cleared_only_by_the_leader_after_a_lon
         assert await alarms_after_polls(leader) == both, "the member is connected"
 
         monkeypatch.setattr(space_quota_recovery, "_MEMBER_DOWN_TIMEOUT_S", 3600.0)
-        await stop_member(trio.members.pop(3))
+        await stop_member(cluster.members.pop(3))
         await until(
-            lambda: not any(each.consensus.raft_transport.is_reachable(3) for each in trio),
+            lambda: not any(each.consensus.raft_transport.is_reachable(3) for each in cluster),
             "it is gone",
         )
         assert await alarms_after_polls(leader) == both, "it may only be restarting"

@@ -18,39 +18,39 @@ from rusd.pb.rpc_pb2 import CORRUPT, AlarmMember, AlarmRequest, AlarmResponse, C
 from rusd.runtime.log import Logger
 from rusd.statemachine.alarms import CorruptError
 from rusd.statemachine.entry import RequestKind
-from tests.support.inprocess_cluster import Trio, TrioMember, running_trio
+from tests.support.inprocess_cluster import ClusterMember, InProcessCluster, inprocess_cluster
 from tests.support.inprocess_member import ResponseRecorder, until
 from tests.support.runtime.log.log_files import read_log_events
 
 
-async def fill_and_get_checkers(trio: Trio) -> list[CorruptionChecker]:
+async def fill_and_get_checkers(cluster: InProcessCluster) -> list[CorruptionChecker]:
     """Writes ten keys to all members, and returns each member's corruption checker."""
     recorder = ResponseRecorder()
     for number in range(10):
-        trio[1].put(recorder, number, b"key%d" % number)
+        cluster[1].put(recorder, number, b"key%d" % number)
     await until(lambda: len(recorder.responses) >= 10, "the puts")
-    await trio.wait_until_synced()
-    return [member.jobs.corruption_checker for member in trio]
+    await cluster.wait_until_synced()
+    return [member.jobs.corruption_checker for member in cluster]
 
 
-def flip_stored_bit(member: TrioMember, name: str = "events") -> None:
+def flip_stored_bit(member: ClusterMember, name: str = "events") -> None:
     """Flips one bit of a member's stored data."""
     table = member.keyspace.backend.by_name()[name]
     row, value = next(iter(scan(table, b"", b"\xff" * 20)))
     table[row] = value[:-1] + bytes([value[-1] ^ 1])
 
 
-def corrupt_alarms(member: TrioMember) -> list[tuple[int, int]]:
+def corrupt_alarms(member: ClusterMember) -> list[tuple[int, int]]:
     found: list[AlarmMember] = list(
         AlarmResponse.FromString(member.applier.alarms.encode_response(CORRUPT)).alarms
     )
     return [(each.memberID, each.alarm) for each in found]
 
 
-async def compact(trio: Trio, revision: int) -> None:
-    trio[1].submit(RequestKind.COMPACT, CompactionRequest(revision=revision))
+async def compact(cluster: InProcessCluster, revision: int) -> None:
+    cluster[1].submit(RequestKind.COMPACT, CompactionRequest(revision=revision))
     await until(
-        lambda: all(m.keyspace.physically_compacted_revision == revision for m in trio),
+        lambda: all(m.keyspace.physically_compacted_revision == revision for m in cluster),
         "all have compacted",
     )
 
@@ -60,16 +60,16 @@ async def compact(trio: Trio, revision: int) -> None:
 async def test_corruption_check_names_the_differing_member_even_if_it_is_the_leader(
     tmp_path: Path, spoiled: int
 ) -> None:
-    async with running_trio(tmp_path) as trio:
-        checks = await fill_and_get_checkers(trio)
+    async with inprocess_cluster(tmp_path) as cluster:
+        checks = await fill_and_get_checkers(cluster)
         for check in checks:
             await check.check_current_revision()
             await check.check_last_compaction()
             await check.check_before_serving()
-        flip_stored_bit(trio[spoiled])
+        flip_stored_bit(cluster[spoiled])
         await checks[1].check_current_revision()
-        await trio.wait_until_synced()
-        assert [corrupt_alarms(member) for member in trio] == [[], [], []], (
+        await cluster.wait_until_synced()
+        assert [corrupt_alarms(member) for member in cluster] == [[], [], []], (
             "a follower compares nothing"
         )
         differs = "found data inconsistency with peers at revision 11"
@@ -78,59 +78,59 @@ async def test_corruption_check_names_the_differing_member_even_if_it_is_the_lea
         await checks[1].check_before_serving()
         await checks[0].check_current_revision()
         await until(
-            lambda: all(corrupt_alarms(m) == [(spoiled, CORRUPT)] for m in trio), "the alarm"
+            lambda: all(corrupt_alarms(m) == [(spoiled, CORRUPT)] for m in cluster), "the alarm"
         )
-        assert all(member.applier.alarms.rejection_error is CorruptError for member in trio)
-        trio.isolate(spoiled)
+        assert all(member.applier.alarms.rejection_error is CorruptError for member in cluster)
+        cluster.isolate(spoiled)
         await checks[spoiled - 1].check_before_serving()  # passes, because no peer is reachable
 
 
 async def test_corruption_check_names_no_member_without_a_quorum_of_equal_hashes(
     tmp_path: Path,
 ) -> None:
-    async with running_trio(tmp_path) as trio:
-        checks = await fill_and_get_checkers(trio)
-        flip_stored_bit(trio[2])
-        trio.isolate(3)
+    async with inprocess_cluster(tmp_path) as cluster:
+        checks = await fill_and_get_checkers(cluster)
+        flip_stored_bit(cluster[2])
+        cluster.isolate(3)
         await checks[0].check_current_revision()
-        trio.heal()
+        cluster.heal()
         await until(
-            lambda: all(corrupt_alarms(m) == [(UNKNOWN_MEMBER_ID, CORRUPT)] for m in trio),
+            lambda: all(corrupt_alarms(m) == [(UNKNOWN_MEMBER_ID, CORRUPT)] for m in cluster),
             "the alarm",
         )
         await checks[0].check_current_revision()  # member 3 may have copied the leader meanwhile
-        await trio[1].propose(RequestKind.ALARM, AlarmRequest())  # follows any new alarm
-        assert corrupt_alarms(trio[1]) == [(UNKNOWN_MEMBER_ID, CORRUPT)]
+        await cluster[1].propose(RequestKind.ALARM, AlarmRequest())  # follows any new alarm
+        assert corrupt_alarms(cluster[1]) == [(UNKNOWN_MEMBER_ID, CORRUPT)]
 
 
 async def test_corruption_check_covers_the_values_that_lists_return(tmp_path: Path) -> None:
-    async with running_trio(tmp_path) as trio:
-        checks = await fill_and_get_checkers(trio)
-        flip_stored_bit(trio[3], "latest")
+    async with inprocess_cluster(tmp_path) as cluster:
+        checks = await fill_and_get_checkers(cluster)
+        flip_stored_bit(cluster[3], "latest")
         with pytest.raises(HashMismatchWithPeersError):
             await checks[2].check_before_serving()
-        flip_stored_bit(trio[3], "latest")
+        flip_stored_bit(cluster[3], "latest")
         await checks[2].check_before_serving()
 
 
 async def test_compaction_hash_check_runs_once_per_compaction(tmp_path: Path) -> None:
     log = tmp_path / "log"
 
-    async with running_trio(tmp_path) as trio:
-        checks = await fill_and_get_checkers(trio)
+    async with inprocess_cluster(tmp_path) as cluster:
+        checks = await fill_and_get_checkers(cluster)
         checks[0]._log = Logger(outputs=[str(log)])
-        await compact(trio, 5)
+        await compact(cluster, 5)
         await checks[0].check_last_compaction()
-        flip_stored_bit(trio[2])
+        flip_stored_bit(cluster[2])
         await checks[0].check_last_compaction()
-        await trio.wait_until_synced()
-        assert corrupt_alarms(trio[1]) == []
+        await cluster.wait_until_synced()
+        assert corrupt_alarms(cluster[1]) == []
         assert [event["msg"] for event in read_log_events(log)] == [
             "finished compaction hash check"
         ]
-        await compact(trio, 7)
+        await compact(cluster, 7)
         await checks[0].check_last_compaction()
-        await until(lambda: all(corrupt_alarms(m) == [(2, CORRUPT)] for m in trio), "the alarm")
+        await until(lambda: all(corrupt_alarms(m) == [(2, CORRUPT)] for m in cluster), "the alarm")
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from rusd.maintenance.revision_times import RevisionTimeIndex
 from rusd.mvcc.store.errors import UnknownTimeError
 from rusd.node.environment import Environment
 from rusd.pb.rpc_pb2 import PutRequest
-from tests.support.inprocess_cluster import running_trio
+from tests.support.inprocess_cluster import inprocess_cluster
 from tests.support.inprocess_member import ManualClock, until
 from tests.support.mvcc.keyspace_harness import KeyspaceHarness
 
@@ -147,17 +147,19 @@ async def test_outage_without_writes_is_known_only_after_catching_up(
 
 @pytest.mark.medium
 async def test_partitioned_member_does_not_vouch_for_its_revision(tmp_path: Path) -> None:
-    async with running_trio(tmp_path) as trio:
-        for member in trio:
+    async with inprocess_cluster(tmp_path) as cluster:
+        for member in cluster:
             member.jobs.revision_times.start()
             member.jobs.service_probe.start()
-        trio.isolate(3)
-        await trio[1].write(b"missed")
+        cluster.isolate(3)
+        await cluster[1].write(b"missed")
         at = int(time.time()) + 3
 
         def knows(member: int) -> bool:
             with suppress(UnknownTimeError):
-                return time.time() > at and bool(trio[member].jobs.revision_times.revision_at(at))
+                return time.time() > at and bool(
+                    cluster[member].jobs.revision_times.revision_at(at)
+                )
             return False
 
         await until(lambda: knows(2), "a connected follower knows the revision")

@@ -19,7 +19,7 @@ from rusd.node.environment import REAL_ENVIRONMENT, Environment
 from rusd.node.error_reporter import CorruptionReporter
 from rusd.raft.message import Message, MessageKind
 from rusd.runtime.log import Logger
-from tests.support.inprocess_cluster import Trio
+from tests.support.inprocess_cluster import InProcessCluster
 from tests.support.inprocess_member import WAIT_TIMEOUT_S, until
 from tests.support.node.snapshot.transferring import SnapshotPeer, snapshot_pair
 from tests.support.storage.corruption import flip_bit, largest_file
@@ -140,8 +140,8 @@ async def test_closing_cancels_a_paused_scrub(tmp_path: Path) -> None:
         assert site.directory_names() == {"keyspace"}
 
 
-async def test_member_with_corrupt_data_sends_no_snapshots(trio: Trio) -> None:
-    leader = trio.members[1]
+async def test_member_with_corrupt_data_sends_no_snapshots(cluster: InProcessCluster) -> None:
+    leader = cluster.members[1]
     message = Message(MessageKind.SNAPSHOT, 2, 1, leader.raw_node.term)
     assert leader.consensus.snapshot_sender.is_wanted(message)
     leader.storage.corruption_reporter.found = True

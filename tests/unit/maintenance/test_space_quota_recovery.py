@@ -19,7 +19,7 @@ from rusd.pb.rpc_pb2 import (
     PutResponse,
 )
 from rusd.runtime.log import Logger
-from tests.support.inprocess_cluster import running_trio, stop_member, wait_until_member_ready
+from tests.support.inprocess_cluster import inprocess_cluster, stop_member, wait_until_member_ready
 from tests.support.inprocess_member import RunningMember, running, until
 
 QUOTA_FLAG = "--quota-backend-bytes=4194304"
@@ -179,12 +179,12 @@ async def test_leader_clears_the_alarm_of_a_member_that_is_down(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(space_quota_recovery, "_MEMBER_DOWN_TIMEOUT_S", 0.0)
-    async with running_trio(tmp_path) as trio:
-        leader = trio[1]
+    async with inprocess_cluster(tmp_path) as cluster:
+        leader = cluster[1]
         leader.proposer.raise_alarm(NOSPACE, 3)
         await wait_until_member_ready(leader, leader)
         assert NOSPACE in leader.applier.alarms, "it takes part in writes"
-        await stop_member(trio.members.pop(3))
+        await stop_member(cluster.members.pop(3))
         await until(lambda: NOSPACE not in leader.applier.alarms, "the alarm is cleared")
 
 

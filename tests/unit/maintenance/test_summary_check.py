@@ -13,10 +13,15 @@ from rusd.pb import peer_pb2 as pb
 from rusd.peers.protocol import PeerMethod, encode_position
 from rusd.raft.message import Message, MessageKind, Snapshot
 from rusd.storage.quarantine import read_corruption_mark
-from tests.support.inprocess_cluster import Trio, TrioMember, running_trio, stop_member
+from tests.support.inprocess_cluster import (
+    ClusterMember,
+    InProcessCluster,
+    inprocess_cluster,
+    stop_member,
+)
 from tests.support.inprocess_member import until
 
-DIVERGENCES: dict[str, Callable[[TrioMember], object]] = {
+DIVERGENCES: dict[str, Callable[[ClusterMember], object]] = {
     "keys": lambda member: member.keyspace.state.keys.remove(b"k"),
     "bytes": lambda member: setattr(member.keyspace.state, "live_bytes", 0),
     "revision": lambda member: setattr(member.keyspace.state, "revision", 9),
@@ -26,22 +31,22 @@ DIVERGENCES: dict[str, Callable[[TrioMember], object]] = {
 
 
 @asynccontextmanager
-async def trio_with_a_key(directory: Path) -> AsyncIterator[Trio]:
+async def cluster_with_a_key(directory: Path) -> AsyncIterator[InProcessCluster]:
     """Yields a cluster that compares only on request, and whose members may fail."""
-    async with running_trio(directory) as trio:
-        for member in trio:
+    async with inprocess_cluster(directory) as cluster:
+        for member in cluster:
             member.jobs.summary_checker.stop()
             member.replica.on_failure.pop(0)
-        await trio[1].write(b"k")
-        await trio.wait_until_synced()
-        yield trio
+        await cluster[1].write(b"k")
+        await cluster.wait_until_synced()
+        yield cluster
 
 
-async def stopped_after_comparing(trio: Trio) -> list[int]:
-    for member in trio:
+async def stopped_after_comparing(cluster: InProcessCluster) -> list[int]:
+    for member in cluster:
         await member.jobs.summary_checker.compare()
-    stopped = [each.id for each in trio if isinstance(each.replica.failure, CorruptBackendError)]
-    assert stopped == [each.id for each in trio if read_corruption_mark(each.directory)]
+    stopped = [each.id for each in cluster if isinstance(each.replica.failure, CorruptBackendError)]
+    assert stopped == [each.id for each in cluster if read_corruption_mark(each.directory)]
     return stopped
 
 
@@ -50,114 +55,116 @@ async def stopped_after_comparing(trio: Trio) -> list[int]:
 async def test_contradicted_member_stops_even_if_it_leads(
     tmp_path: Path, field: str, diverged: int
 ) -> None:
-    async with trio_with_a_key(tmp_path) as trio:
-        assert await stopped_after_comparing(trio) == []
-        DIVERGENCES[field](trio[diverged])
-        assert await stopped_after_comparing(trio) == [diverged]
-        assert f"({field} " in str(trio[diverged].replica.failure)
+    async with cluster_with_a_key(tmp_path) as cluster:
+        assert await stopped_after_comparing(cluster) == []
+        DIVERGENCES[field](cluster[diverged])
+        assert await stopped_after_comparing(cluster) == [diverged]
+        assert f"({field} " in str(cluster[diverged].replica.failure)
 
 
 @pytest.mark.parametrize("third", ["unreachable", "different"])
 async def test_difference_without_an_agreeing_quorum_is_only_reported(
     tmp_path: Path, third: str
 ) -> None:
-    async with trio_with_a_key(tmp_path) as trio:
-        DIVERGENCES["keys"](trio[2])
+    async with cluster_with_a_key(tmp_path) as cluster:
+        DIVERGENCES["keys"](cluster[2])
         if third == "unreachable":
-            trio.isolate(3)
+            cluster.isolate(3)
         else:
-            DIVERGENCES["bytes"](trio[3])
-        assert await stopped_after_comparing(trio) == []
-        assert "keys 0 there and 1 here" in next(trio[1].jobs.summary_checker.findings()).message
-        await trio[1].write(b"still writable")
+            DIVERGENCES["bytes"](cluster[3])
+        assert await stopped_after_comparing(cluster) == []
+        assert "keys 0 there and 1 here" in next(cluster[1].jobs.summary_checker.findings()).message
+        await cluster[1].write(b"still writable")
 
 
 @pytest.mark.parametrize("has_diverged", [False, True])
 async def test_lagging_member_is_compared_at_its_own_index(
     tmp_path: Path, has_diverged: bool
 ) -> None:
-    async with trio_with_a_key(tmp_path) as trio:
-        trio[3].stall_apply()
-        await trio[1].write(b"later")
+    async with cluster_with_a_key(tmp_path) as cluster:
+        cluster[3].stall_apply()
+        await cluster[1].write(b"later")
         if has_diverged:
-            DIVERGENCES["keys"](trio[3])
-        await trio[3].jobs.summary_checker.compare()
-        assert (trio[3].replica.failure is not None) == has_diverged
+            DIVERGENCES["keys"](cluster[3])
+        await cluster[3].jobs.summary_checker.compare()
+        assert (cluster[3].replica.failure is not None) == has_diverged
 
 
 async def test_idle_cluster_writes_and_sends_nothing(tmp_path: Path) -> None:
-    async with trio_with_a_key(tmp_path) as trio:
-        before = trio[1].last_entry
-        await stopped_after_comparing(trio)
-        with patch.object(trio[1].jobs.summary_checker, "_request", side_effect=AssertionError):
-            await stopped_after_comparing(trio)
-        assert trio[1].last_entry == before
+    async with cluster_with_a_key(tmp_path) as cluster:
+        before = cluster[1].last_entry
+        await stopped_after_comparing(cluster)
+        with patch.object(cluster[1].jobs.summary_checker, "_request", side_effect=AssertionError):
+            await stopped_after_comparing(cluster)
+        assert cluster[1].last_entry == before
 
 
 async def test_field_of_a_later_release_is_ignored(tmp_path: Path) -> None:
-    async with trio_with_a_key(tmp_path) as trio:
-        longer = (*trio[1].applier.summary(), 5)
+    async with cluster_with_a_key(tmp_path) as cluster:
+        longer = (*cluster[1].applier.summary(), 5)
         with (
-            patch.object(trio[1].jobs.summary_checker, "_summary_at", return_value=longer),
-            patch.object(trio[2].jobs.summary_checker, "_summary_at", return_value=longer),
+            patch.object(cluster[1].jobs.summary_checker, "_summary_at", return_value=longer),
+            patch.object(cluster[2].jobs.summary_checker, "_summary_at", return_value=longer),
         ):
-            assert await stopped_after_comparing(trio) == []
-            DIVERGENCES["keys"](trio[3])
-            assert await stopped_after_comparing(trio) == [3]
+            assert await stopped_after_comparing(cluster) == []
+            DIVERGENCES["keys"](cluster[3])
+            assert await stopped_after_comparing(cluster) == [3]
 
 
 async def test_member_with_another_history_gets_no_summary(tmp_path: Path) -> None:
     """Its data is not corrupt, and may be the only copy of acknowledged writes."""
-    async with trio_with_a_key(tmp_path) as trio:
-        commit = encode_position(trio[2].replica.raw.commit_position())
+    async with cluster_with_a_key(tmp_path) as cluster:
+        commit = encode_position(cluster[2].replica.raw.commit_position())
         commit.epoch = b"another"
         request = pb.SummaryRequest(applied_index=commit.index, commit=commit).SerializeToString()
-        assert await trio[2].consensus.peers.call(1, PeerMethod.SUMMARY, request, 30) == b""
+        assert await cluster[2].consensus.peers.call(1, PeerMethod.SUMMARY, request, 30) == b""
 
 
 async def test_copy_is_no_witness_until_every_voter_has_agreed_with_it(tmp_path: Path) -> None:
-    async with trio_with_a_key(tmp_path) as trio:
-        trio.isolate(3)
-        await trio[1].write(b"missed")
-        trio.heal()
-        await trio.catch_up_by_snapshot(3)
-        assert trio[3].keyspace.installed_snapshots
-        DIVERGENCES["keys"](trio[2])
-        assert await stopped_after_comparing(trio) == []
+    async with cluster_with_a_key(tmp_path) as cluster:
+        cluster.isolate(3)
+        await cluster[1].write(b"missed")
+        cluster.heal()
+        await cluster.catch_up_by_snapshot(3)
+        assert cluster[3].keyspace.installed_snapshots
+        DIVERGENCES["keys"](cluster[2])
+        assert await stopped_after_comparing(cluster) == []
 
-        await trio.restart(3, trio[3].directory)
-        links = [(one.peers, other.id) for one in trio for other in trio if one is not other]
+        await cluster.restart(3, cluster[3].directory)
+        links = [(one.peers, other.id) for one in cluster for other in cluster if one is not other]
         await until(lambda: all(peers.active_since(id_) for peers, id_ in links), "connections")
-        await trio.elect(1)
-        await trio.wait_until_synced()
-        assert await stopped_after_comparing(trio) == []
+        await cluster.elect(1)
+        await cluster.wait_until_synced()
+        assert await stopped_after_comparing(cluster) == []
 
-        trio[2].keyspace.state.keys.add(b"k")
-        assert await stopped_after_comparing(trio) == []
-        await until(lambda: not (trio[3].engine.path / UNCONFIRMED_FILE).exists(), "it is recorded")
-        DIVERGENCES["keys"](trio[2])
-        assert await stopped_after_comparing(trio) == [2]
+        cluster[2].keyspace.state.keys.add(b"k")
+        assert await stopped_after_comparing(cluster) == []
+        await until(
+            lambda: not (cluster[3].engine.path / UNCONFIRMED_FILE).exists(), "it is recorded"
+        )
+        DIVERGENCES["keys"](cluster[2])
+        assert await stopped_after_comparing(cluster) == [2]
 
 
 async def test_no_snapshot_is_exchanged_until_the_differing_voter_stops(tmp_path: Path) -> None:
-    async with trio_with_a_key(tmp_path) as trio:
-        term = trio[1].raw_node.term
+    async with cluster_with_a_key(tmp_path) as cluster:
+        term = cluster[1].raw_node.term
         offer = Message(
             MessageKind.SNAPSHOT, sender=1, to=2, term=term, snapshot=Snapshot(99, term)
         )
-        sides = trio[1].consensus.snapshot_sender, trio[2].consensus.snapshot_receiver
+        sides = cluster[1].consensus.snapshot_sender, cluster[2].consensus.snapshot_receiver
         assert all(each.is_wanted(offer) for each in sides)
-        trio.isolate(3)
-        await trio[1].write(b"missed")
-        assert await trio[2].read() is None
-        DIVERGENCES["keys"](trio[2])
-        assert await stopped_after_comparing(trio) == []
+        cluster.isolate(3)
+        await cluster[1].write(b"missed")
+        assert await cluster[2].read() is None
+        DIVERGENCES["keys"](cluster[2])
+        assert await stopped_after_comparing(cluster) == []
         assert not any(each.is_wanted(offer) for each in sides)
 
-        await stop_member(trio.members.pop(2))
+        await stop_member(cluster.members.pop(2))
         await until(lambda: sides[0].is_wanted(offer), "the leader notices")
-        with patch.object(trio[1].applier.membership, "removed", {1}):
+        with patch.object(cluster[1].applier.membership, "removed", {1}):
             assert not sides[0].is_wanted(offer), "its removal would also have disconnected it"
-        trio.heal()
-        await trio.catch_up_by_snapshot(3)
-        assert trio[3].keyspace.installed_snapshots
+        cluster.heal()
+        await cluster.catch_up_by_snapshot(3)
+        assert cluster[3].keyspace.installed_snapshots

@@ -14,7 +14,12 @@ from rusd.peers.errors import PeerCallError
 from rusd.peers.protocol import PeerMethod
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.storage.format_version import ensure_format
-from tests.support.inprocess_cluster import MEMBER_IDS, Trio, running_trio, stop_member
+from tests.support.inprocess_cluster import (
+    MEMBER_IDS,
+    InProcessCluster,
+    inprocess_cluster,
+    stop_member,
+)
 from tests.support.inprocess_member import RunningMember, running, until
 
 NEXT_LEVEL = MAX_FEATURE_LEVEL + 1
@@ -28,22 +33,22 @@ def assert_can_roll_back(*members: RunningMember) -> None:
 
 
 @asynccontextmanager
-async def upgraded_trio(root: Path, *ids: int) -> AsyncIterator[Trio]:
+async def upgraded_cluster(root: Path, *ids: int) -> AsyncIterator[InProcessCluster]:
     """Runs three members, of which `ids` were restarted with the next release. Member 1 leads."""
-    async with running_trio(root) as trio:
+    async with inprocess_cluster(root) as cluster:
         for id_ in ids:
-            await trio.restart(id_, root / str(id_), NEXT_LEVEL)
+            await cluster.restart(id_, root / str(id_), NEXT_LEVEL)
         await until(
             lambda: all(
                 member.peers.supported_level(other)
                 == (NEXT_LEVEL if other in ids else MAX_FEATURE_LEVEL)
-                for member in trio
+                for member in cluster
                 for other in set(MEMBER_IDS) - {member.id}
             ),
             "all members are connected",
         )
-        await trio.reset()
-        yield trio
+        await cluster.reset()
+        yield cluster
 
 
 @pytest.mark.medium
@@ -69,32 +74,33 @@ async def test_upgrade_is_not_finalized_automatically_when_disabled_or_before_th
 async def test_upgrade_is_not_finalized_while_a_member_runs_the_previous_version(
     tmp_path: Path,
 ) -> None:
-    async with upgraded_trio(tmp_path, 1, 2) as trio:
-        assert trio[1].jobs.upgrade_finalizer.remaining_s is None
+    async with upgraded_cluster(tmp_path, 1, 2) as cluster:
+        assert cluster[1].jobs.upgrade_finalizer.remaining_s is None
         with pytest.raises(FinalizationError):
-            await trio[1].jobs.upgrade_finalizer.finalize()
+            await cluster[1].jobs.upgrade_finalizer.finalize()
         with pytest.raises(PeerCallError):
-            await trio[1].peers.call(3, PeerMethod.PREPARE, bytes((NEXT_LEVEL,)), 10)
-        assert_can_roll_back(*trio)
+            await cluster[1].peers.call(3, PeerMethod.PREPARE, bytes((NEXT_LEVEL,)), 10)
+        assert_can_roll_back(*cluster)
 
 
 @pytest.mark.medium
 async def test_upgrade_is_not_finalized_while_a_member_is_down(tmp_path: Path) -> None:
     """It may be down for a rollback. The delay starts again when it is back."""
-    async with upgraded_trio(tmp_path, *MEMBER_IDS) as trio:
-        for member in trio:
+    async with upgraded_cluster(tmp_path, *MEMBER_IDS) as cluster:
+        for member in cluster:
             member.jobs.upgrade_finalizer.start()
         counting = [
-            member.id for member in trio if member.jobs.upgrade_finalizer.remaining_s is not None
+            member.id for member in cluster if member.jobs.upgrade_finalizer.remaining_s is not None
         ]
         assert counting == [1], "only the leader finalizes automatically"
-        await stop_member(trio.members.pop(3))
+        await stop_member(cluster.members.pop(3))
         await until(
-            lambda: trio[1].jobs.upgrade_finalizer.remaining_s is None, "the countdown is cancelled"
+            lambda: cluster[1].jobs.upgrade_finalizer.remaining_s is None,
+            "the countdown is cancelled",
         )
         with pytest.raises(FinalizationError):
-            await trio[1].jobs.upgrade_finalizer.finalize()
-        assert_can_roll_back(*trio)
+            await cluster[1].jobs.upgrade_finalizer.finalize()
+        assert_can_roll_back(*cluster)
 
 
 @pytest.mark.parametrize("failing", [1, 3], ids=["leader", "follower"])
@@ -103,20 +109,20 @@ async def test_level_is_not_raised_unless_every_data_directory_is_marked(
     tmp_path: Path, failing: int
 ) -> None:
     """The previous version would open the unmarked directory, and meet entries it cannot apply."""
-    async with upgraded_trio(tmp_path, *MEMBER_IDS) as trio:
-        (trio[failing].directory / "member" / "FORMAT").write_text("unreadable")
+    async with upgraded_cluster(tmp_path, *MEMBER_IDS) as cluster:
+        (cluster[failing].directory / "member" / "FORMAT").write_text("unreadable")
         with pytest.raises(FinalizationError):
-            await trio[1].jobs.upgrade_finalizer.finalize()
-        await trio.wait_until_synced()
-        assert {member.applier.feature_level.number for member in trio} == {MAX_FEATURE_LEVEL}
+            await cluster[1].jobs.upgrade_finalizer.finalize()
+        await cluster.wait_until_synced()
+        assert {member.applier.feature_level.number for member in cluster} == {MAX_FEATURE_LEVEL}
 
 
 @pytest.mark.medium
 async def test_level_is_not_raised_if_a_member_is_added_meanwhile(tmp_path: Path) -> None:
     """The new member may run the previous version."""
-    async with upgraded_trio(tmp_path, *MEMBER_IDS) as trio:
-        leader = trio[1]
-        call = trio[1].peers.call
+    async with upgraded_cluster(tmp_path, *MEMBER_IDS) as cluster:
+        leader = cluster[1]
+        call = cluster[1].peers.call
 
         async def add_a_member_first(to: int, method: int, body: bytes, timeout: float) -> bytes:
             if to == 2:

@@ -13,42 +13,49 @@ from rusd.peers.bootstrap_client import call_as_non_member
 from rusd.peers.protocol import PeerMethod
 from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.membership import TooManyLearnersError
-from tests.support.inprocess_cluster import Trio, running_trio, stop_member, wait_until_member_ready
+from tests.support.inprocess_cluster import (
+    InProcessCluster,
+    inprocess_cluster,
+    stop_member,
+    wait_until_member_ready,
+)
 from tests.support.inprocess_member import ResponseRecorder, until
 
 
-async def forged_rejoin_code(trio: Trio, id_: int, **fields: Any) -> int:
+async def forged_rejoin_code(cluster: InProcessCluster, id_: int, **fields: Any) -> int:
     """Sends a rejoin request for a member's URLs with a wrong token, and returns the
     response code.
     """
-    request = pb.RejoinRequest(token=b"a guess", peer_urls=trio.member_rows[id_].peerURLs, **fields)
+    request = pb.RejoinRequest(
+        token=b"a guess", peer_urls=cluster.member_rows[id_].peerURLs, **fields
+    )
     body = await call_as_non_member(
-        trio.member_rows[2].peerURLs, PeerMethod.REJOIN, request.SerializeToString(), 10
+        cluster.member_rows[2].peerURLs, PeerMethod.REJOIN, request.SerializeToString(), 10
     )
     return pb.RejoinResponse.FromString(body).code
 
 
 async def test_member_with_an_empty_disk_rejoins_automatically(tmp_path: Path) -> None:
-    async with running_trio(tmp_path) as trio:
-        leader = trio[1]
+    async with inprocess_cluster(tmp_path) as cluster:
+        leader = cluster[1]
         caller = ResponseRecorder()
         leader.put(caller, 1, b"k")
         await caller.wait_response()
         leader.start()
-        await wait_until_member_ready(leader, trio[3])
+        await wait_until_member_ready(leader, cluster[3])
 
-        assert await forged_rejoin_code(trio, 3) == pb.MEMBER_CONNECTED
+        assert await forged_rejoin_code(cluster, 3) == pb.MEMBER_CONNECTED
         alarm = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=3, alarm=CORRUPT)
         await leader.propose(RequestKind.ALARM, alarm)
-        await stop_member(trio.members.pop(3))
+        await stop_member(cluster.members.pop(3))
         await until(
-            lambda: not trio[2].consensus.raft_transport.is_reachable(3), "its exit is noticed"
+            lambda: not cluster[2].consensus.raft_transport.is_reachable(3), "its exit is noticed"
         )
-        assert await forged_rejoin_code(trio, 3) == pb.TOKEN_MISMATCH
-        assert await forged_rejoin_code(trio, 3, incarnation=b"another") == pb.TRY_AGAIN
+        assert await forged_rejoin_code(cluster, 3) == pb.TOKEN_MISMATCH
+        assert await forged_rejoin_code(cluster, 3, incarnation=b"another") == pb.TRY_AGAIN
         assert 3 in leader.membership.members
 
-        back = await trio.rejoin_empty(3, tmp_path / "empty")
+        back = await cluster.rejoin_empty(3, tmp_path / "empty")
         await wait_until_member_ready(leader, back)
         await until(lambda: leader.jobs.remediation_log.counts["promoted"], "it is promoted")
         assert back.has_key(b"k")
@@ -59,12 +66,12 @@ async def test_member_with_an_empty_disk_rejoins_automatically(tmp_path: Path) -
 
 
 async def test_alarms_of_a_removed_member_are_cleared(tmp_path: Path) -> None:
-    async with running_trio(tmp_path) as trio:
-        leader = trio[1]
+    async with inprocess_cluster(tmp_path) as cluster:
+        leader = cluster[1]
         leader.proposer.raise_alarm(NOSPACE, 3)
         leader.proposer.raise_alarm(NOSPACE, 2)
         leader.start()
-        await stop_member(trio.members.pop(3))
+        await stop_member(cluster.members.pop(3))
         await until(
             lambda: not leader.consensus.raft_transport.is_reachable(3), "its exit is noticed"
         )
@@ -77,20 +84,20 @@ async def test_alarms_of_a_removed_member_are_cleared(tmp_path: Path) -> None:
 
 async def test_member_without_a_quorum_grants_no_slot(tmp_path: Path) -> None:
     """Its member list may be outdated: here it takes a member for one that was never started."""
-    async with running_trio(tmp_path) as trio:
-        await stop_member(trio.members.pop(3))
+    async with inprocess_cluster(tmp_path) as cluster:
+        await stop_member(cluster.members.pop(3))
         await until(
-            lambda: not trio[2].consensus.raft_transport.is_reachable(3), "its exit is noticed"
+            lambda: not cluster[2].consensus.raft_transport.is_reachable(3), "its exit is noticed"
         )
-        assert await forged_rejoin_code(trio, 3) == pb.GRANTED
-        trio.isolate(1)
-        with patch.object(trio[2].consensus.read_index, "_timeout", 0.01):
-            assert await forged_rejoin_code(trio, 3) == pb.NO_QUORUM
+        assert await forged_rejoin_code(cluster, 3) == pb.GRANTED
+        cluster.isolate(1)
+        with patch.object(cluster[2].consensus.read_index, "_timeout", 0.01):
+            assert await forged_rejoin_code(cluster, 3) == pb.NO_QUORUM
 
 
 async def test_dead_learner_gives_its_slot_to_a_joining_member(tmp_path: Path) -> None:
-    async with running_trio(tmp_path) as trio:
-        changes = trio[1].consensus.membership_changer
+    async with inprocess_cluster(tmp_path) as cluster:
+        changes = cluster[1].consensus.membership_changer
         changes._strict_reconfig_check = False
         dead = [
             (await changes.add_joining_learner([f"http://127.0.0.1:{port}"]))[0].ID
@@ -100,6 +107,6 @@ async def test_dead_learner_gives_its_slot_to_a_joining_member(tmp_path: Path) -
             await changes.add_joining_learner(["http://127.0.0.1:3"])
         with patch.object(reconfiguration, "_DEAD_LEARNER_TIMEOUT_S", 0.0):
             joined_, _ = await changes.add_joining_learner(["http://127.0.0.1:3"])
-        learners = {each.ID for each in trio[1].membership.learners}
+        learners = {each.ID for each in cluster[1].membership.learners}
         assert joined_.ID in learners
         assert len(learners & set(dead)) == 1

@@ -7,7 +7,7 @@ import pytest
 
 from rusd.node import proposer
 from rusd.raft.message import MessageKind
-from tests.support.inprocess_cluster import BlockableDisk, running_trio
+from tests.support.inprocess_cluster import BlockableDisk, inprocess_cluster
 from tests.support.inprocess_member import ResponseRecorder, until
 
 
@@ -18,8 +18,8 @@ async def test_only_high_request_rates_are_batched(
     tmp_path: Path, rate: int, fewest_batches: int, most_batches: int
 ) -> None:
     """Puts arrive for 0.1 s on the proposer's clock, and none commits meanwhile."""
-    async with running_trio(tmp_path) as trio:
-        follower = trio[2]
+    async with inprocess_cluster(tmp_path) as cluster:
+        follower = cluster[2]
         caller = ResponseRecorder()
         loop = Mock(wraps=follower.replica.loop)
         now = loop.time() + 1
@@ -36,10 +36,10 @@ async def test_leader_proposes_after_its_fsync_without_waiting_for_commit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(proposer, "_TIMEOUT_CHECK_INTERVAL_S", 3600.0)  # that check also flushes
-    async with running_trio(tmp_path) as trio:
-        leader = trio[1]
+    async with inprocess_cluster(tmp_path) as cluster:
+        leader = cluster[1]
         caller = ResponseRecorder()
-        trio.drop_messages(MessageKind.APPEND_REPLY, 1)
+        cluster.drop_messages(MessageKind.APPEND_REPLY, 1)
         disk = BlockableDisk(leader.wal)
         disk.block()
         try:

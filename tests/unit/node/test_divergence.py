@@ -21,21 +21,21 @@ from tests.support.api.interceptor_harness import (
     WATCH,
     InterceptorHarness,
 )
-from tests.support.inprocess_cluster import TrioMember, put_revision, running_trio
+from tests.support.inprocess_cluster import ClusterMember, inprocess_cluster, put_revision
 from tests.support.inprocess_member import ResponseRecorder, until
 from tests.unit.api.test_full_disk import get_health
 
 READ = RangeRequest(key=b"k", serializable=True).SerializeToString()
 
 
-async def put(member: TrioMember, *keys: bytes) -> None:
+async def put(member: ClusterMember, *keys: bytes) -> None:
     caller = ResponseRecorder()
     for tag, key in enumerate(keys):
         member.put(caller, tag, key)
         put_revision(await caller.wait_response(tag))
 
 
-async def wait_for_divergence(member: TrioMember, leader: TrioMember) -> Divergence:
+async def wait_for_divergence(member: ClusterMember, leader: ClusterMember) -> Divergence:
     """Waits until the member has detected its divergence and reported it to the leader."""
 
     def found() -> bool:
@@ -50,7 +50,7 @@ async def wait_for_divergence(member: TrioMember, leader: TrioMember) -> Diverge
     return divergence
 
 
-async def assert_rejects_clients(member: TrioMember) -> None:
+async def assert_rejects_clients(member: ClusterMember) -> None:
     """Asserts that the member serves no client, and that its status, alarms and health
     report why.
     """
@@ -75,21 +75,21 @@ async def assert_rejects_clients(member: TrioMember) -> None:
 
 
 async def test_member_with_an_old_copy_of_its_disk_serves_no_clients(tmp_path: Path) -> None:
-    async with running_trio(tmp_path) as trio:
-        await put(trio[1], b"old")
-        await trio.wait_until_synced()
-        copy = trio[2].crash_copy(tmp_path / "copy")
-        await put(trio[1], b"new-1", b"new-2", b"new-3")
-        await trio.wait_until_synced()
+    async with inprocess_cluster(tmp_path) as cluster:
+        await put(cluster[1], b"old")
+        await cluster.wait_until_synced()
+        copy = cluster[2].crash_copy(tmp_path / "copy")
+        await put(cluster[1], b"new-1", b"new-2", b"new-3")
+        await cluster.wait_until_synced()
         # A member can apply entries before its own fsync. Only what it acknowledged counts as lost.
-        raw = trio[1].raw_node
+        raw = cluster[1].raw_node
         await until(lambda: raw.progress()[2].match == raw.last_index, "2 has acknowledged all")
-        member = await trio.restart(2, copy)
-        assert (await wait_for_divergence(member, trio[1])).is_loss
+        member = await cluster.restart(2, copy)
+        assert (await wait_for_divergence(member, cluster[1])).is_loss
         await assert_rejects_clients(member)
-        await put(trio[1], b"still writable")
+        await put(cluster[1], b"still writable")
 
-        member = await trio.restart(2, copy)
+        member = await cluster.restart(2, copy)
         member.tick()
         await assert_rejects_clients(member)
 
@@ -97,30 +97,30 @@ async def test_member_with_an_old_copy_of_its_disk_serves_no_clients(tmp_path: P
 async def test_member_with_writes_that_the_cluster_has_lost_serves_no_clients(
     tmp_path: Path,
 ) -> None:
-    async with running_trio(tmp_path) as trio:
-        trio.isolate(3)
-        await put(trio[1], b"lost-1", b"lost-2", b"lost-3")
+    async with inprocess_cluster(tmp_path) as cluster:
+        cluster.isolate(3)
+        await put(cluster[1], b"lost-1", b"lost-2", b"lost-3")
         watching = RecordedStream()
-        trio[1].services.watch._open_stream(watching.stream)
-        trio.isolate(1)
-        await trio.restart(2, tmp_path / "empty")
-        trio.heal()
-        trio.isolate(1)
-        await trio.elect(3)
-        await put(trio[3], b"new")
-        assert not trio[3].has_key(b"lost-1")
+        cluster[1].services.watch._open_stream(watching.stream)
+        cluster.isolate(1)
+        await cluster.restart(2, tmp_path / "empty")
+        cluster.heal()
+        cluster.isolate(1)
+        await cluster.elect(3)
+        await put(cluster[3], b"new")
+        assert not cluster[3].has_key(b"lost-1")
 
-        trio.heal()
-        trio[1].jobs.history_monitor.start()
+        cluster.heal()
+        cluster[1].jobs.history_monitor.start()
 
         def has_stopped() -> bool:
-            trio[3].tick()
-            return trio[1].replica.divergence is not None
+            cluster[3].tick()
+            return cluster[1].replica.divergence is not None
 
         await until(has_stopped, "it finds the others' history")
-        assert trio[1].replica.divergence == Divergence(
-            1, ANY, trio[1].raw_node.commit, is_loss=False
+        assert cluster[1].replica.divergence == Divergence(
+            1, ANY, cluster[1].raw_node.commit, is_loss=False
         )
         assert watching.final_statuses == [errors.STOPPED]
-        await assert_rejects_clients(trio[1])
-        await put(trio[2], b"still writable")
+        await assert_rejects_clients(cluster[1])
+        await put(cluster[2], b"still writable")

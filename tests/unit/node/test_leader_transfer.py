@@ -8,42 +8,42 @@ from rusd.node.errors import BadTransfereeError, NotLeaderError, TransferTimedOu
 from rusd.node.leader_transfer import LeaderTransfer
 from rusd.node.leadership import policy
 from rusd.raft.message import MessageKind
-from tests.support.inprocess_cluster import Trio, put_revision
+from tests.support.inprocess_cluster import InProcessCluster, put_revision
 from tests.support.inprocess_member import WAIT_TIMEOUT_S, ResponseRecorder
 
 
-async def test_transfer_returns_once_target_is_leader(trio: Trio) -> None:
+async def test_transfer_returns_once_target_is_leader(cluster: InProcessCluster) -> None:
     caller = ResponseRecorder()
-    trio[1].put(caller, 1, b"before")
-    await trio[1].consensus.leader_transfer.transfer_to(3)
-    assert trio[1].replica.leader == 3
-    assert trio[3].replica.is_leader
-    assert trio[3].consensus.election_log.recent[-1].reason == "was asked to by a client"
+    cluster[1].put(caller, 1, b"before")
+    await cluster[1].consensus.leader_transfer.transfer_to(3)
+    assert cluster[1].replica.leader == 3
+    assert cluster[3].replica.is_leader
+    assert cluster[3].consensus.election_log.recent[-1].reason == "was asked to by a client"
     put_revision(await caller.wait_response(1))
-    await trio[3].consensus.leader_transfer.transfer_to(3)
-    assert trio[3].replica.is_leader
+    await cluster[3].consensus.leader_transfer.transfer_to(3)
+    assert cluster[3].replica.is_leader
 
 
-async def test_transfer_requires_leader_and_voting_target(trio: Trio) -> None:
+async def test_transfer_requires_leader_and_voting_target(cluster: InProcessCluster) -> None:
     with pytest.raises(NotLeaderError):
-        await trio[2].consensus.leader_transfer.transfer_to(3)
+        await cluster[2].consensus.leader_transfer.transfer_to(3)
     with pytest.raises(BadTransfereeError):
-        await trio[1].consensus.leader_transfer.transfer_to(99)
-    learner = trio[1].applier.membership.members[3]
+        await cluster[1].consensus.leader_transfer.transfer_to(99)
+    learner = cluster[1].applier.membership.members[3]
     learner.isLearner = True
     try:
         with pytest.raises(BadTransfereeError):
-            await trio[1].consensus.leader_transfer.transfer_to(3)
+            await cluster[1].consensus.leader_transfer.transfer_to(3)
     finally:
         learner.isLearner = False
-    assert trio[1].replica.is_leader
+    assert cluster[1].replica.is_leader
 
 
-async def test_leader_keeps_serving_after_transfer_times_out(trio: Trio) -> None:
-    leader = trio[1]
+async def test_leader_keeps_serving_after_transfer_times_out(cluster: InProcessCluster) -> None:
+    leader = cluster[1]
     caller = ResponseRecorder()
     short_transfer = LeaderTransfer(leader.replica, leader.applier.membership, 0.1)
-    trio.drop_messages(MessageKind.TIMEOUT_NOW, 2)
+    cluster.drop_messages(MessageKind.TIMEOUT_NOW, 2)
     with pytest.raises(TransferTimedOutError):
         await short_transfer.transfer_to(2)
     for _ in range(12):
@@ -52,32 +52,32 @@ async def test_leader_keeps_serving_after_transfer_times_out(trio: Trio) -> None
     leader.put(caller, 1, b"after")
     put_revision(await caller.wait_response(1))
     assert leader.replica.is_leader
-    assert len(leader.replica.on_leader_change) == len(trio[2].replica.on_leader_change)
+    assert len(leader.replica.on_leader_change) == len(cluster[2].replica.on_leader_change)
 
 
 async def test_stopping_leader_transfers_to_most_up_to_date_voter(
-    trio: Trio, monkeypatch: pytest.MonkeyPatch
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(policy, "_SHUTDOWN_TRANSFER_TIMEOUT_S", WAIT_TIMEOUT_S)
     caller = ResponseRecorder()
-    trio.drop_messages(MessageKind.APPEND, 3)
-    trio[1].put(caller, 1, b"k")
+    cluster.drop_messages(MessageKind.APPEND, 3)
+    cluster[1].put(caller, 1, b"k")
     put_revision(await caller.wait_response(1))
-    await trio[1].consensus.leadership.transfer_before_shutdown()
-    assert trio[2].replica.is_leader
-    election = trio[2].consensus.election_log.recent[-1]
+    await cluster[1].consensus.leadership.transfer_before_shutdown()
+    assert cluster[2].replica.is_leader
+    election = cluster[2].consensus.election_log.recent[-1]
     assert (election.previous, election.is_transfer, election.reason) == (1, True, "is stopping")
-    await trio[3].consensus.leadership.transfer_before_shutdown()
-    assert trio[2].replica.is_leader, "a follower does not transfer leadership"
+    await cluster[3].consensus.leadership.transfer_before_shutdown()
+    assert cluster[2].replica.is_leader, "a follower does not transfer leadership"
 
 
 async def test_best_effort_transfer_returns_without_reachable_voter(
-    trio: Trio, monkeypatch: pytest.MonkeyPatch
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(policy, "_SHUTDOWN_TRANSFER_TIMEOUT_S", 0.1)
 
-    leader = trio[1]
-    trio.isolate(1)
+    leader = cluster[1]
+    cluster.isolate(1)
     async with asyncio.timeout(leader.consensus.leader_transfer._timeout / 2):
         await leader.consensus.leadership.transfer_before_shutdown()
     monkeypatch.setattr(leader.peers, "active_since", lambda _: None)

@@ -14,7 +14,7 @@ from rusd.node.limits import ReplicationLimits
 from rusd.node.recovery import BOOTSTRAP_SNAPSHOT
 from rusd.raft.message import MessageKind
 from rusd.storage.wal import Wal, WalLimits
-from tests.support.inprocess_cluster import Trio, put_revision, running_trio
+from tests.support.inprocess_cluster import InProcessCluster, inprocess_cluster, put_revision
 from tests.support.inprocess_member import (
     WAIT_TIMEOUT_S,
     ResponseRecorder,
@@ -63,8 +63,8 @@ async def test_the_log_in_memory_is_bounded_by_entries_and_by_bytes(
 ) -> None:
     monkeypatch.setattr(truncation, "_TRUNCATION_STEP_BYTES", 1000)
 
-    async with running_trio(tmp_path, environment=_ENVIRONMENT) as trio:
-        log = TruncatedMember(trio[1])
+    async with inprocess_cluster(tmp_path, environment=_ENVIRONMENT) as cluster:
+        log = TruncatedMember(cluster[1])
         await log.put(100)
         assert RETAINED_MARKS * MARK_ENTRIES <= log.length <= (RETAINED_MARKS + 2) * MARK_ENTRIES
         log.change_limits(catch_up_entry_bytes=20_000, points_in_memory=10**6)
@@ -72,66 +72,66 @@ async def test_the_log_in_memory_is_bounded_by_entries_and_by_bytes(
         assert 20 <= log.length <= 24
 
 
-async def _lag_behind_memory(trio: Trio) -> TruncatedMember:
+async def _lag_behind_memory(cluster: InProcessCluster) -> TruncatedMember:
     """Withholds entries from member 3 until only the leader's WAL has them."""
-    log = TruncatedMember(trio[1], entries=10)
-    await trio.wait_until_synced()
-    trio.drop_messages(MessageKind.APPEND, 3)
+    log = TruncatedMember(cluster[1], entries=10)
+    await cluster.wait_until_synced()
+    cluster.drop_messages(MessageKind.APPEND, 3)
     await log.put(80, 300)
     assert log.length <= (RETAINED_MARKS + 2) * MARK_ENTRIES
-    assert log.raw.first_retained_index <= trio[3].raw_node.last_index + 1
+    assert log.raw.first_retained_index <= cluster[3].raw_node.last_index + 1
     return log
 
 
-async def _count_snapshots_to_catch_up(trio: Trio) -> int:
-    trio.heal()
-    await trio.wait_until_synced()
-    assert trio[3].keyspace.revision == trio[1].keyspace.revision
-    return len(trio[1].consensus.snapshot_sender.transfers)
+async def _count_snapshots_to_catch_up(cluster: InProcessCluster) -> int:
+    cluster.heal()
+    await cluster.wait_until_synced()
+    assert cluster[3].keyspace.revision == cluster[1].keyspace.revision
+    return len(cluster[1].consensus.snapshot_sender.transfers)
 
 
 async def test_follower_catches_up_from_the_wal_which_is_then_truncated(tmp_path: Path) -> None:
-    async with running_trio(tmp_path, environment=_ENVIRONMENT) as trio:
-        log = await _lag_behind_memory(trio)
-        assert await _count_snapshots_to_catch_up(trio) == 0
-        await put_until_wal_is_truncated(log, trio[1].wal)
+    async with inprocess_cluster(tmp_path, environment=_ENVIRONMENT) as cluster:
+        log = await _lag_behind_memory(cluster)
+        assert await _count_snapshots_to_catch_up(cluster) == 0
+        await put_until_wal_is_truncated(log, cluster[1].wal)
 
 
 async def test_retained_entries_do_not_fill_the_disk(tmp_path: Path) -> None:
-    async with running_trio(tmp_path, environment=_ENVIRONMENT) as trio:
-        log = await _lag_behind_memory(trio)
-        with patch.object(trio[1].wal, "disk_space", return_value=(120_000, 100_000)):
-            await put_until_wal_is_truncated(log, trio[1].wal)
-        assert await _count_snapshots_to_catch_up(trio) == 1
+    async with inprocess_cluster(tmp_path, environment=_ENVIRONMENT) as cluster:
+        log = await _lag_behind_memory(cluster)
+        with patch.object(cluster[1].wal, "disk_space", return_value=(120_000, 100_000)):
+            await put_until_wal_is_truncated(log, cluster[1].wal)
+        assert await _count_snapshots_to_catch_up(cluster) == 1
 
 
 async def test_full_disk_releases_retained_entries_without_another_write(tmp_path: Path) -> None:
-    async with running_trio(tmp_path, environment=_ENVIRONMENT) as trio:
-        await _lag_behind_memory(trio)
-        wal = trio[1].wal
+    async with inprocess_cluster(tmp_path, environment=_ENVIRONMENT) as cluster:
+        await _lag_behind_memory(cluster)
+        wal = cluster[1].wal
         before = wal.first_index
-        trio.drop_messages(MessageKind.APPEND, 2)
+        cluster.drop_messages(MessageKind.APPEND, 2)
         with patch.object(wal, "disk_space", return_value=(0, 100_000)):
-            trio[1].put(ResponseRecorder(), 0, value=bytes(5000))
+            cluster[1].put(ResponseRecorder(), 0, value=bytes(5000))
             await until(lambda: wal.first_index > before, "the WAL is truncated")
 
 
 async def test_follower_that_keeps_losing_ground_gets_a_snapshot(tmp_path: Path) -> None:
-    async with running_trio(tmp_path, environment=_ENVIRONMENT) as trio:
-        log = await _lag_behind_memory(trio)
+    async with inprocess_cluster(tmp_path, environment=_ENVIRONMENT) as cluster:
+        log = await _lag_behind_memory(cluster)
         log.change_limits(catch_up_entry_bytes=10_000)
-        with patch.object(trio[1].engine, "size", return_value=30_000):
-            await put_until_wal_is_truncated(log, trio[1].wal)
-        assert await _count_snapshots_to_catch_up(trio) == 1
+        with patch.object(cluster[1].engine, "size", return_value=30_000):
+            await put_until_wal_is_truncated(log, cluster[1].wal)
+        assert await _count_snapshots_to_catch_up(cluster) == 1
 
 
 @pytest.mark.medium
 async def test_follower_gets_a_snapshot_instead_of_corrupt_entries(tmp_path: Path) -> None:
-    async with running_trio(tmp_path, environment=_ENVIRONMENT) as trio:
-        await _lag_behind_memory(trio)
-        path = sorted(trio[1].wal.directory.glob("*.log"))[2]
+    async with inprocess_cluster(tmp_path, environment=_ENVIRONMENT) as cluster:
+        await _lag_behind_memory(cluster)
+        path = sorted(cluster[1].wal.directory.glob("*.log"))[2]
         path.write_bytes(path.read_bytes().replace(b"vvv", b"vxv", 1))
-        assert await _count_snapshots_to_catch_up(trio) == 1
+        assert await _count_snapshots_to_catch_up(cluster) == 1
 
 
 async def put_until_wal_is_truncated(log: TruncatedMember, wal: Wal) -> None:
@@ -181,18 +181,18 @@ async def test_truncation_keeps_the_entries_applied_during_a_flush(tmp_path: Pat
 
 
 async def test_wal_keeps_entries_retained_in_memory(tmp_path: Path) -> None:
-    async with running_trio(tmp_path, environment=_ENVIRONMENT) as trio:
-        log = TruncatedMember(trio[1], entries=20)
+    async with inprocess_cluster(tmp_path, environment=_ENVIRONMENT) as cluster:
+        log = TruncatedMember(cluster[1], entries=20)
         for _ in range(3):
-            await put_until_wal_is_truncated(log, trio[1].wal)
-            assert trio[1].wal.first_index <= log.raw.first_index
+            await put_until_wal_is_truncated(log, cluster[1].wal)
+            assert cluster[1].wal.first_index <= log.raw.first_index
 
 
 async def test_slightly_lagging_follower_catches_up_without_snapshot(tmp_path: Path) -> None:
-    async with running_trio(tmp_path, environment=_ENVIRONMENT) as trio:
-        log = TruncatedMember(trio[1])
+    async with inprocess_cluster(tmp_path, environment=_ENVIRONMENT) as cluster:
+        log = TruncatedMember(cluster[1])
         await log.put(50)
-        await trio.wait_until_synced()
-        trio.drop_messages(MessageKind.APPEND, 3)
+        await cluster.wait_until_synced()
+        cluster.drop_messages(MessageKind.APPEND, 3)
         await log.put((RETAINED_MARKS - 1) * MARK_ENTRIES)
-        assert 2 < log.raw.first_index <= trio[3].raw_node.last_index + 1
+        assert 2 < log.raw.first_index <= cluster[3].raw_node.last_index + 1

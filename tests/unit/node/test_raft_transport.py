@@ -9,16 +9,16 @@ import pytest
 from rusd.api import errors
 from rusd.node.proposer import ProposalLimits
 from rusd.raft.message import MessageKind
-from tests.support.inprocess_cluster import running_trio, stop_member
+from tests.support.inprocess_cluster import inprocess_cluster, stop_member
 from tests.support.inprocess_member import WAIT_TIMEOUT_S, ResponseRecorder, until
 
 
 @pytest.mark.medium
 async def test_timeout_error_names_same_cause_as_etcd(tmp_path: Path) -> None:
-    async with running_trio(tmp_path, ProposalLimits(request_timeout_s=0.4)) as trio:
+    async with inprocess_cluster(tmp_path, ProposalLimits(request_timeout_s=0.4)) as cluster:
         caller = ResponseRecorder()
-        follower = trio[2]
-        trio.drop_messages(MessageKind.PROPOSE, 1, 3)
+        follower = cluster[2]
+        cluster.drop_messages(MessageKind.PROPOSE, 1, 3)
         follower.put(caller, 1, b"connected")
         assert await caller.wait_response(1) == errors.TIMEOUT
         limits = follower.proposer.limits
@@ -27,48 +27,48 @@ async def test_timeout_error_names_same_cause_as_etcd(tmp_path: Path) -> None:
         )  # outlasts the election
         follower.put(caller, 2, b"the next leader")
         await until(lambda: follower.proposer._pending.batches, "it is sent to the leader")
-        await trio.elect(3)
+        await cluster.elect(3)
         follower.proposer.limits = limits
         assert await caller.wait_response(2) == errors.TIMEOUT_DUE_TO_LEADER_FAIL
-        await trio[3].peers.stop()
+        await cluster[3].peers.stop()
         await until(
             lambda: not follower.consensus.raft_transport.is_reachable(3), "the leader is lost"
         )
         follower.put(caller, 3, b"not connected")
         assert await caller.wait_response(3) == errors.TIMEOUT_DUE_TO_CONNECTION_LOST
-        trio[3].put(caller, 4, b"no quorum")
+        cluster[3].put(caller, 4, b"no quorum")
         assert await caller.wait_response(4) == errors.TIMEOUT_DUE_TO_CONNECTION_LOST
-        await trio.depose(3)
-        trio[3].put(caller, 5, b"no leader")
+        await cluster.depose(3)
+        cluster[3].put(caller, 5, b"no leader")
         assert await caller.wait_response(5) == errors.TIMEOUT
 
 
 async def test_member_waits_for_clients_to_reconnect_to_restarted_peers(tmp_path: Path) -> None:
     """The last member of a rolling restart keeps serving until clients have found the others."""
-    async with running_trio(tmp_path) as trio:
-        connections = trio[1].consensus.raft_transport
+    async with inprocess_cluster(tmp_path) as cluster:
+        connections = cluster[1].consensus.raft_transport
         now = asyncio.get_running_loop().time
         # The wait counts from the return of the first member, however long the second one takes.
         started_at = now()
         for member in (2, 3):
             assert not connections.client_reconnect_wait_s, "another member stayed connected"
-            await trio.restart(member, tmp_path / str(member))
+            await cluster.restart(member, tmp_path / str(member))
             await until(partial(connections.is_reachable, member), "it is back")
         assert 0 < connections.client_reconnect_wait_s < WAIT_TIMEOUT_S or now() - started_at > 1
-        await trio[1].step_down()
+        await cluster[1].step_down()
         assert now() - started_at > 1, "clients wait for a second at least"
         assert not connections.client_reconnect_wait_s
 
 
 async def test_member_that_started_first_does_not_wait_for_clients(tmp_path: Path) -> None:
-    async with running_trio(tmp_path) as trio:
+    async with inprocess_cluster(tmp_path) as cluster:
         for member in (2, 3):
-            await stop_member(trio[member])
-        first = await trio.restart(1, tmp_path / "1")
+            await stop_member(cluster[member])
+        first = await cluster.restart(1, tmp_path / "1")
         connections = first.consensus.raft_transport
         first.replica.campaign()
         await until(lambda: len(connections._lost_at) == 2, "its vote requests are lost")
         for member in (2, 3):
-            await trio.start(member, tmp_path / str(member))
+            await cluster.start(member, tmp_path / str(member))
             await until(partial(connections.is_reachable, member), "it has connected")
         assert not connections.client_reconnect_wait_s

@@ -20,7 +20,7 @@ from rusd.pb.insight_pb2 import DiffRequest, HistoryRequest
 from rusd.runtime.replicated_rules import FENCE_PREFIX
 from rusd.wire.grpc import Status
 from rusd.wire.service import RequestHeaders
-from tests.support.inprocess_cluster import running_trio
+from tests.support.inprocess_cluster import inprocess_cluster
 from tests.support.inprocess_member import (
     WAIT_TIMEOUT_S,
     ResponseRecorder,
@@ -176,16 +176,18 @@ async def cut_off_standby(directory: Path, has_auth: bool = False) -> AsyncItera
 
 @pytest.mark.slow
 async def test_cut_off_leader_and_follower_serve_only_listed_methods(tmp_path: Path) -> None:
-    async with running_trio(tmp_path, ProposalLimits()) as trio:
-        await trio[1].write(KEY)
-        await trio[1].grant(LEASE, 600)
-        await trio.wait_until_synced()
+    async with inprocess_cluster(tmp_path, ProposalLimits()) as cluster:
+        await cluster[1].write(KEY)
+        await cluster[1].grant(LEASE, 600)
+        await cluster.wait_until_synced()
         for id_ in (1, 2):
-            in_process_server(trio[id_].services, trio[id_].log)
-            trio.isolate(id_)
-        on_leader, on_follower = await asyncio.gather(*map(served_methods, (trio[1], trio[2])))
-        assert trio[1].is_ready_leader, "no Raft time has passed, so it has not noticed the cut"
-        await trio.reset()
+            in_process_server(cluster[id_].services, cluster[id_].log)
+            cluster.isolate(id_)
+        on_leader, on_follower = await asyncio.gather(
+            *map(served_methods, (cluster[1], cluster[2]))
+        )
+        assert cluster[1].is_ready_leader, "no Raft time has passed, so it has not noticed the cut"
+        await cluster.reset()
     assert on_leader == on_follower == SERIALIZABLE | DIAGNOSTIC | WITHOUT_DATA
 
 
@@ -232,9 +234,9 @@ async def test_fenced_primary_serves_leases_and_users_but_no_keys(tmp_path: Path
 async def test_lagging_member_checks_permissions_after_the_barrier(
     tmp_path: Path, read: Any
 ) -> None:
-    async with running_trio(tmp_path, ProposalLimits()) as trio:
-        trio[2].stall_apply()
-        await AuthUsers(trio[1]).set_up()
-        response = asyncio.ensure_future(trio[2].request(read, IdentifiedClient(None)))
-        asyncio.get_running_loop().call_soon(trio[2].resume_apply)
+    async with inprocess_cluster(tmp_path, ProposalLimits()) as cluster:
+        cluster[2].stall_apply()
+        await AuthUsers(cluster[1]).set_up()
+        response = asyncio.ensure_future(cluster[2].request(read, IdentifiedClient(None)))
+        asyncio.get_running_loop().call_soon(cluster[2].resume_apply)
         assert await response == errors.USER_EMPTY

@@ -13,9 +13,9 @@ from rusd.raft.message import Message, MessageKind, Ready, Snapshot
 from tests.support.inprocess_cluster import (
     ELECTION_TICKS,
     BlockableDisk,
-    Trio,
+    InProcessCluster,
+    inprocess_cluster,
     put_revision,
-    running_trio,
 )
 from tests.support.inprocess_member import ResponseRecorder, running, until
 
@@ -25,9 +25,9 @@ from tests.support.inprocess_member import ResponseRecorder, running, until
 async def test_raft_core_exception_stops_member(
     tmp_path: Path, method: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with running_trio(tmp_path) as trio:
-        broken = trio[2]
-        raw = trio[2].replica.raw
+    async with inprocess_cluster(tmp_path) as cluster:
+        broken = cluster[2]
+        raw = cluster[2].replica.raw
 
         original = getattr(raw, method)
 
@@ -42,10 +42,10 @@ async def test_raft_core_exception_stops_member(
             broken.replica._tick_seconds = 0.01
             broken.replica._tick()
         else:
-            trio[1].put(ResponseRecorder(), 1, b"k")
+            cluster[1].put(ResponseRecorder(), 1, b"k")
         await until(lambda: broken.failures, "the member fails")
         term = raw.term
-        trio[1].tick()
+        cluster[1].tick()
         await asyncio.sleep(0.05)  # long enough for a wrong event to show
         assert [str(error) for error in broken.failures] == ["a bug"]
         assert raw.term == term
@@ -53,57 +53,57 @@ async def test_raft_core_exception_stops_member(
 
 
 async def test_violated_raft_invariant_stops_only_that_member(tmp_path: Path) -> None:
-    async with running_trio(tmp_path) as trio:
-        broken = trio[2]
+    async with inprocess_cluster(tmp_path) as cluster:
+        broken = cluster[2]
         broken.replica.raw._core.log.persisted += 100
         caller = ResponseRecorder()
-        trio[1].put(caller, 1, b"k")
+        cluster[1].put(caller, 1, b"k")
         await until(lambda: broken.failures, "the member fails")
         put_revision(await caller.wait_response(1))
         assert isinstance(broken.failures.pop(), InvariantError)
         assert not broken.has_key(b"k")
 
 
-async def test_write_is_acknowledged_only_after_quorum_fsync(trio: Trio) -> None:
+async def test_write_is_acknowledged_only_after_quorum_fsync(cluster: InProcessCluster) -> None:
     caller = ResponseRecorder()
-    trio[2].disk.block()
-    trio[3].disk.block()
-    trio[1].put(caller, 1, b"quorum")
-    for follower in (trio[2], trio[3]):
+    cluster[2].disk.block()
+    cluster[3].disk.block()
+    cluster[1].put(caller, 1, b"quorum")
+    for follower in (cluster[2], cluster[3]):
         await until(follower.disk.waiting.is_set, "the follower writes")
-    await until(lambda: not trio[1].replica.is_wal_writing, "the leader has fsynced")
+    await until(lambda: not cluster[1].replica.is_wal_writing, "the leader has fsynced")
     # This round trip follows any premature acknowledgement on the same connections.
-    assert await trio[1].read() is None
+    assert await cluster[1].read() is None
     assert not caller.responses
-    assert not trio[1].has_key(b"quorum")
-    trio[3].disk.unblock()
+    assert not cluster[1].has_key(b"quorum")
+    cluster[3].disk.unblock()
     put_revision(await caller.wait_response(1))
 
 
-async def test_repeated_append_is_acknowledged_only_after_fsync(trio: Trio) -> None:
+async def test_repeated_append_is_acknowledged_only_after_fsync(cluster: InProcessCluster) -> None:
     """The duplicate has nothing to write, but its entries are not on disk yet."""
-    trio.drop_messages(MessageKind.APPEND, 2)
-    trio[1].put(ResponseRecorder(), 1, b"repeated")
-    await until(lambda: any(each.entries for each in trio.dropped), "the append is dropped")
-    append = next(each for each in trio.dropped if each.entries)
-    trio.isolate(2)
-    trio[2].disk.block()
+    cluster.drop_messages(MessageKind.APPEND, 2)
+    cluster[1].put(ResponseRecorder(), 1, b"repeated")
+    await until(lambda: any(each.entries for each in cluster.dropped), "the append is dropped")
+    append = next(each for each in cluster.dropped if each.entries)
+    cluster.isolate(2)
+    cluster[2].disk.block()
 
     def acknowledgements() -> list[Message]:
-        return [each for each in trio.dropped if each.sender == 2 and each.index > append.index]
+        return [each for each in cluster.dropped if each.sender == 2 and each.index > append.index]
 
     for _ in range(2):
-        trio[2].replica.receive([append])
-        await until(trio[2].disk.waiting.is_set, "the follower writes")
+        cluster[2].replica.receive([append])
+        await until(cluster[2].disk.waiting.is_set, "the follower writes")
     assert not acknowledgements()
-    trio[2].disk.unblock()
+    cluster[2].disk.unblock()
     await until(acknowledgements, "the append is acknowledged")
 
 
 async def test_vote_is_sent_only_after_fsync(tmp_path: Path) -> None:
-    async with running_trio(tmp_path) as trio:
-        voter = trio[3]
-        trio.isolate(3)
+    async with inprocess_cluster(tmp_path) as cluster:
+        voter = cluster[3]
+        cluster.isolate(3)
         voter.tick(ELECTION_TICKS)
         voter.disk.block()
         term, index = voter.last_entry
@@ -112,26 +112,28 @@ async def test_vote_is_sent_only_after_fsync(tmp_path: Path) -> None:
         )
         voter.replica.receive([request])
         await until(voter.disk.waiting.is_set, "the vote is written")
-        assert not any(each.kind == MessageKind.VOTE_REPLY for each in trio.dropped)
+        assert not any(each.kind == MessageKind.VOTE_REPLY for each in cluster.dropped)
         voter.disk.unblock()
-        assert not (await trio.wait_for_dropped(MessageKind.VOTE_REPLY)).reject
+        assert not (await cluster.wait_for_dropped(MessageKind.VOTE_REPLY)).reject
 
 
-async def test_new_leader_serves_only_after_commit_in_its_term(trio: Trio) -> None:
-    trio.isolate(1)
-    trio.drop_messages(MessageKind.APPEND, 3)
-    election = asyncio.ensure_future(trio.elect(2))
-    await until(lambda: trio[2].replica.is_leader, "2 is elected")
-    read = asyncio.ensure_future(trio[2].read())
+async def test_new_leader_serves_only_after_commit_in_its_term(cluster: InProcessCluster) -> None:
+    cluster.isolate(1)
+    cluster.drop_messages(MessageKind.APPEND, 3)
+    election = asyncio.ensure_future(cluster.elect(2))
+    await until(lambda: cluster[2].replica.is_leader, "2 is elected")
+    read = asyncio.ensure_future(cluster[2].read())
     await until(
-        lambda: trio[2].consensus.read_index.pending_count and not trio[2].replica.is_wal_writing,
+        lambda: (
+            cluster[2].consensus.read_index.pending_count and not cluster[2].replica.is_wal_writing
+        ),
         "2 has fsynced",
     )
-    assert not trio[2].replica.is_ready_leader
+    assert not cluster[2].replica.is_ready_leader
     assert not read.done()
-    trio.drop_messages(0)
-    trio[2].replica.report_unreachable(3)
-    trio[2].tick()
+    cluster.drop_messages(0)
+    cluster[2].replica.report_unreachable(3)
+    cluster[2].tick()
     await election
     assert await read is None
 
@@ -168,11 +170,11 @@ async def test_run_from_callback_does_not_process_ready_during_apply(
         assert events[start : start + 3] == ["callback starts", "callback ends", "ready"]
 
 
-async def test_snapshot_message_without_content_is_ignored(trio: Trio) -> None:
-    raw = trio[2].raw_node
+async def test_snapshot_message_without_content_is_ignored(cluster: InProcessCluster) -> None:
+    raw = cluster[2].raw_node
     ahead = Snapshot(raw.commit + 100, raw.term, raw.conf_state)
-    trio[2].replica.receive([Message(MessageKind.SNAPSHOT, 2, 1, raw.term, snapshot=ahead)])
-    assert trio[2].failures == []
+    cluster[2].replica.receive([Message(MessageKind.SNAPSHOT, 2, 1, raw.term, snapshot=ahead)])
+    assert cluster[2].failures == []
     assert raw.commit < ahead.index
 
 

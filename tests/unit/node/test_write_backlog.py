@@ -14,7 +14,7 @@ from rusd.node.write_backlog import REQUEST_OVERHEAD_BYTES, WriteBacklog
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime.steps import Steps
 from rusd.statemachine.entry import EntryRequest, RequestKind, decode, encode
-from tests.support.inprocess_cluster import running_trio
+from tests.support.inprocess_cluster import inprocess_cluster
 from tests.support.inprocess_member import (
     ResponseRecorder,
     RunningMember,
@@ -107,8 +107,8 @@ def test_lease_checkpoints_keep_their_order() -> None:
 async def test_renewal_passes_long_key_write_but_no_revocation(
     tmp_path: Path, revoked_lease: int | None
 ) -> None:
-    async with running_trio(tmp_path, ProposalLimits()) as trio:
-        leader = trio[1]
+    async with inprocess_cluster(tmp_path, ProposalLimits()) as cluster:
+        leader = cluster[1]
         is_finished = asyncio.Event()
 
         def delete_slowly(_: Any) -> Steps[tuple[int, bytes]]:
@@ -119,9 +119,9 @@ async def test_renewal_passes_long_key_write_but_no_revocation(
         await leader.request(rpc.LeaseGrantRequest(ID=7, TTL=10))
         leader.applier.handlers[RequestKind.DELETE_RANGE] = delete_slowly
         try:
-            await trio[2].request(rpc.DeleteRangeRequest(key=b"k"))
+            await cluster[2].request(rpc.DeleteRangeRequest(key=b"k"))
             if revoked_lease:
-                await trio[2].request(rpc.LeaseRevokeRequest(ID=revoked_lease))
+                await cluster[2].request(rpc.LeaseRevokeRequest(ID=revoked_lease))
             leader.clock.now += 1
             read = asyncio.ensure_future(leader.consensus.read_barrier.confirm(ReadScope.KEYS))
             renewal = asyncio.ensure_future(leader.renew(7))
@@ -132,7 +132,7 @@ async def test_renewal_passes_long_key_write_but_no_revocation(
                 await until(
                     lambda: not (batcher._queued_reads or batcher._inflight_reads), "a round"
                 )
-                await trio[2].request(rpc.PutRequest(key=b"k"))
+                await cluster[2].request(rpc.PutRequest(key=b"k"))
                 assert not renewal.done()
             else:
                 await renewal

@@ -15,7 +15,7 @@ from rusd.node.read_barrier import ReadScope
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime.steps import Steps
 from rusd.statemachine.entry import RequestKind
-from tests.support.inprocess_cluster import running_trio
+from tests.support.inprocess_cluster import inprocess_cluster
 from tests.support.inprocess_member import ResponseRecorder, RunningMember, running, until
 from tests.unit.api.test_full_disk import get_health
 
@@ -82,26 +82,26 @@ async def test_write_stall_pauses_physical_compaction(tmp_path: Path) -> None:
 
 
 async def test_stalled_leader_renews_leases_but_passes_no_revocation(tmp_path: Path) -> None:
-    async with running_trio(tmp_path) as trio:
-        leader = trio[1]
+    async with inprocess_cluster(tmp_path) as cluster:
+        leader = cluster[1]
         await leader.grant(7, 10)
         with write_stall(leader):
-            await trio[2].write(b"k")
-            assert await trio[2].renew(7) == 10
-            await trio[2].request(rpc.LeaseRevokeRequest(ID=7))
+            await cluster[2].write(b"k")
+            assert await cluster[2].renew(7) == 10
+            await cluster[2].request(rpc.LeaseRevokeRequest(ID=7))
             renewal = asyncio.ensure_future(leader.renew(7))
             batcher = leader.consensus.read_index
             await until(lambda: batcher._reads_awaiting_apply or renewal.done(), "a round")
-            await trio[2].write(b"k")
+            await cluster[2].write(b"k")
         assert await renewal == 0
 
 
 async def test_stalled_follower_bounds_its_backlog_and_catches_up(tmp_path: Path) -> None:
-    async with running_trio(tmp_path) as trio:
-        leader = trio[1]
-        follower = trio[3]
+    async with inprocess_cluster(tmp_path) as cluster:
+        leader = cluster[1]
+        follower = cluster[3]
         follower.replica._max_unapplied_bytes = 5000
-        await trio.wait_until_synced()
+        await cluster.wait_until_synced()
         with write_stall(follower):
             for _ in range(50):
                 await leader.request(rpc.PutRequest(key=b"k", value=bytes(1000)))

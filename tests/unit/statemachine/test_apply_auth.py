@@ -26,7 +26,7 @@ from rusd.pb.rpc_pb2 import (
 )
 from rusd.statemachine.entry import EntryRequest, RequestKind, encode, encode_identity
 from rusd.wire.grpc import Status
-from tests.support.inprocess_cluster import Trio
+from tests.support.inprocess_cluster import InProcessCluster
 from tests.support.inprocess_member import ResponseRecorder, RunningMember, running
 from tests.support.users import AuthUsers, accepts_token
 
@@ -122,16 +122,18 @@ async def test_snapshot_replaces_users_and_revokes_all_tokens(tmp_path: Path) ->
         assert not accepts_token(tokens, token)
 
 
-async def test_lagging_member_does_not_reject_token_from_unapplied_entry(trio: Trio) -> None:
-    await AuthUsers(trio[1]).set_up()
-    await trio.wait_until_synced()
-    tokens = activate_tokens(trio[3])
-    trio.isolate(3)
-    token = await must_log_in(trio[2], "both")
+async def test_lagging_member_does_not_reject_token_from_unapplied_entry(
+    cluster: InProcessCluster,
+) -> None:
+    await AuthUsers(cluster[1]).set_up()
+    await cluster.wait_until_synced()
+    tokens = activate_tokens(cluster[3])
+    cluster.isolate(3)
+    token = await must_log_in(cluster[2], "both")
     with pytest.raises(TokenAheadError):
         tokens.resolve(token)
-    trio.heal()
-    await trio.wait_until_synced()
+    cluster.heal()
+    await cluster.wait_until_synced()
     assert tokens.resolve(token).user == "both"
 
 

@@ -17,7 +17,7 @@ from rusd.runtime.histogram import Histogram
 from rusd.server.metrics.family import MetricType, counter, gauge, histogram
 from rusd.wire.grpc import Code
 from rusd.wire.http import HttpRequest
-from tests.support.inprocess_cluster import Trio
+from tests.support.inprocess_cluster import InProcessCluster
 from tests.support.inprocess_member import until
 from tests.unit.api.http.test_gateway import RecordingExchange
 
@@ -89,8 +89,10 @@ def test_error_counts_separate_server_from_client_errors() -> None:
     assert (readings["server_errors"], readings["client_errors"]) == (3, 4)
 
 
-async def test_latency_is_observed_on_the_member_that_serves_the_request(trio: Trio) -> None:
-    follower = trio[2]
+async def test_latency_is_observed_on_the_member_that_serves_the_request(
+    cluster: InProcessCluster,
+) -> None:
+    follower = cluster[2]
     writes = follower.consensus.entry_applier.write_latency
     reads = follower.consensus.read_index.read_latency
     writes_before = sum(writes.counts)

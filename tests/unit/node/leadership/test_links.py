@@ -4,11 +4,11 @@ from pathlib import Path
 from unittest.mock import Mock
 
 from rusd.peers.protocol import ConnectionType
-from tests.support.inprocess_cluster import TrioMember, running_trio
+from tests.support.inprocess_cluster import ClusterMember, inprocess_cluster
 from tests.support.inprocess_member import until
 
 
-def readiness(member: TrioMember) -> int:
+def readiness(member: ClusterMember) -> int:
     exchange = Mock()
     handle = member.services.health_checks.routes()["/readyz/replication"]
     handle(Mock(method="GET", query=""), exchange)
@@ -16,16 +16,16 @@ def readiness(member: TrioMember) -> int:
 
 
 async def test_follower_is_unready_while_its_proposals_are_stuck(tmp_path: Path) -> None:
-    async with running_trio(tmp_path) as trio:
-        links = trio[2].consensus.links
-        bulk = trio[1].peers._acceptor._inbound_links[2, ConnectionType.BULK].connection
+    async with inprocess_cluster(tmp_path) as cluster:
+        links = cluster[2].consensus.links
+        bulk = cluster[1].peers._acceptor._inbound_links[2, ConnectionType.BULK].connection
         bulk.pause()
-        assert readiness(trio[2]) == 200
+        assert readiness(cluster[2]) == 200
         for _ in range(4):
             links.tick()
-            assert await trio[2].read() is None
+            assert await cluster[2].read() is None
         await until(lambda: not links.is_stalled(3), "the other link responds")
-        assert readiness(trio[2]) == 503
+        assert readiness(cluster[2]) == 503
         bulk.resume()
         links.probe_now(1)
-        await until(lambda: readiness(trio[2]) == 200, "it is ready")
+        await until(lambda: readiness(cluster[2]) == 200, "it is ready")
