@@ -40,6 +40,7 @@ class FaultProxy:
         self.restore()
         self.sent = bytearray()
         """All bytes that clients have sent, including those that are being delayed."""
+        self.sent_by_connection: dict[socket.socket, bytearray] = {}
         threading.Thread(target=self._accept, daemon=True).start()
 
     def hold_responses(self) -> None:
@@ -117,6 +118,7 @@ class FaultProxy:
                 while data := source.recv(_CHUNK_BYTES):
                     if gate is self._request_gate:
                         self.sent += data
+                        self.sent_by_connection.setdefault(source, bytearray()).extend(data)
                         for text in [each for each in list(self._triggers) if each in data]:
                             self._triggers.pop(text)()
                     chunks.put(data)

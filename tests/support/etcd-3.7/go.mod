@@ -1,4 +1,4 @@
-// etcd 3.7, which tests/fetch-etcd builds to compare with, and busy/ and load/, programs with its client.
+// etcd 3.7, which tests/fetch-etcd builds to compare with. The subdirectories are programs with its client.
 module rusd/tests/etcd
 
 go 1.26.0
