@@ -23,6 +23,7 @@ from pathlib import Path
 from benchmarks import (
     apiserver,
     etcd_tool,
+    everyday,
     fleet,
     network,
     read_replicas,
@@ -42,6 +43,7 @@ from benchmarks.testbed import SHORT, BenchmarkTestbed, Sizes, Workload, Workloa
 from tests.support.members import rusd_command
 
 GROUPS = (
+    *everyday.GROUPS,
     *network.GROUPS,
     *apiserver.GROUPS,
     *storage.GROUPS,
@@ -246,7 +248,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     arguments = _parse_arguments(argv)
     if arguments.list:
         for row in ROWS:
-            print(f"{row.name:20} {row.goal or ''!s:10} {row.title}")
+            print(f"{row.name:28} {row.goal or ''!s:10} {row.title}")
         return 0
     directory = arguments.directory or Path(tempfile.gettempdir())
     sections = _selected_sections(arguments)
@@ -265,7 +267,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             break
         day = datetime.datetime.now(datetime.UTC).date().isoformat()
         machine = description(directory, None if section == "sizing" else subjects.get("etcd"))
-        if section in ("production", "members", "replicas", "standby"):
+        if section in ("everyday", "production", "members", "replicas", "standby"):
             machine.append(("rounds", f"{sizes.rounds}; fewer for the rows that take longest"))
         run = SectionRun(day, machine, BenchmarkResults())
         if arguments.update and (recorded := load_runs(_RESULTS_FILE).get(section)):

@@ -11,7 +11,8 @@ from benchmarks.workloads import put_one_key
 _CALLERS = 200
 
 
-def _configure(testbed: BenchmarkTestbed) -> None:
+def configure_members(testbed: BenchmarkTestbed) -> None:
+    """Requires mutual TLS, and gives gRPC a port of its own, which is etcd's faster mode."""
     require_mutual_tls(testbed)
     for member in testbed.members:
         member.separate_http_port()
@@ -61,7 +62,7 @@ GROUPS: tuple[WorkloadGroup, ...] = (
             ),
         ),
         members=3,
-        configure=_configure,
+        configure=configure_members,
         rounds=lambda _: 1,
     ),
 )

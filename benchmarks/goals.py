@@ -1,7 +1,7 @@
 """The rows of the benchmark table, each with rusd's performance goal."""
 
 import statistics
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal
 
@@ -78,13 +78,71 @@ def _cost_row(
     return BenchmarkRow(name, title, unit, goal, "less", combine)
 
 
+@dataclass(frozen=True, slots=True)
+class EverydayLoad:
+    """A load of tests/support/etcd-3.7/everyday, which gives several rows."""
+
+    kind: str
+    rate: int
+    """Requests per second, or 0 to saturate the members."""
+    goals: Mapping[str, float | None]
+    """The figures to publish, each with its minimum ratio to etcd."""
+
+    def rows(self) -> dict[str, BenchmarkRow]:
+        """Returns the row of each figure."""
+        name = f"everyday-{self.kind}-{self.rate or 'saturated'}"
+        pace = f"{self.rate:,}/s" if self.rate else "saturated"
+        rows = {}
+        for figure, minimum in self.goals.items():
+            label, unit = _EVERYDAY_FIGURES[figure]
+            rows[figure] = BenchmarkRow(
+                f"{name}-{figure}",
+                f"{_EVERYDAY_TITLES[self.kind]}, {pace}: {label}",
+                unit,
+                None if minimum is None else RatioGoal(minimum),
+                "more" if figure == "rate" else "less",
+            )
+        return rows
+
+
+_EVERYDAY_TITLES: Final = {
+    "mix": "Kubernetes' mix",
+    "get": "Kubernetes' get",
+    "update": "Kubernetes' update with three watchers",
+    "event": "From a put to its event on a follower",
+    "keep-alive": "Keep-alives on 200 connections",
+    "list": "Lists of five objects",
+    "header": "Gets with a unique header",
+    "compaction": "Puts during ten compactions",
+}
+_EVERYDAY_FIGURES: Final = {
+    "cpu": ("CPU time", "µs"),
+    "p50": ("p50", "ms"),
+    "p99": ("p99", "ms"),
+    "max": ("maximum latency", "ms"),
+    "rate": ("throughput", "/s"),
+}
+EVERYDAY_LOADS: Final = (
+    *(
+        EverydayLoad(kind, rate, {"cpu": cpu_goal, "p50": 1.0, "p99": None})
+        for kind, cpu_goal in (("mix", 1.0), ("get", 1.0), ("update", 1.0), ("event", None))
+        for rate in (200, 1000)
+    ),
+    EverydayLoad("keep-alive", 300, {"cpu": 0.7, "p50": None, "p99": None}),
+    EverydayLoad("compaction", 1000, {"max": 1.0}),
+    EverydayLoad("mix", 0, {"cpu": None, "rate": None}),
+    EverydayLoad("get", 0, {"cpu": 3.5, "rate": None}),
+    EverydayLoad("header", 0, {"cpu": 3.0}),
+    EverydayLoad("update", 0, {"cpu": None, "rate": None}),
+    EverydayLoad("list", 0, {"cpu": 1.0, "rate": None}),
+)
+EVERYDAY: Final = tuple(row for load in EVERYDAY_LOADS for row in load.rows().values())
+
 ONE_MEMBER: tuple[BenchmarkRow, ...] = (
     _throughput_row("put-serial", "Put, one request at a time", RatioGoal(1.4)),
     _throughput_row("put-1", "Put, 1 connection", RatioGoal(1.8)),
     _throughput_row("put-8", "Put, 8 connections", RatioGoal(2.5)),
     _throughput_row("put-64", "Put, 64 connections", RatioGoal(2.5)),
-    _throughput_row("put-same-8", "Put to a single key, 8 connections"),
-    _throughput_row("put-same-64", "Put to a single key, 64 connections", RatioGoal(3.0)),
     _throughput_row("put-4k", "Put of 4 KB values under periodic compaction, 8 connections"),
     _throughput_row("put-32k", "Put of 32 KB values under periodic compaction, 8 connections"),
     _throughput_row(
@@ -92,19 +150,6 @@ ONE_MEMBER: tuple[BenchmarkRow, ...] = (
     ),
     _throughput_row(
         "range-64", "Range of one cached key, linearizable, 64 connections", RatioGoal(8.0)
-    ),
-    _throughput_row(
-        "range-light-64", "Range of one cached key, linearizable, 64 connections (lighter client)"
-    ),
-    _throughput_row(
-        "serial-8", "Range of one cached key, serializable, 8 connections", RatioGoal(1.5)
-    ),
-    _throughput_row(
-        "serial-64", "Range of one cached key, serializable, 64 connections", RatioGoal(1.5)
-    ),
-    _throughput_row("tls-put", "Put to a single key with TLS 1.3, 64 connections"),
-    _throughput_row(
-        "tls-range", "Range of one cached key with TLS 1.3, linearizable, 64 connections"
     ),
     _throughput_row(
         "txn-update-64",
@@ -115,10 +160,6 @@ ONE_MEMBER: tuple[BenchmarkRow, ...] = (
         "txn-create-64",
         "Kubernetes create, 64 connections",
         RatioGoal(2.0),
-    ),
-    _throughput_row(
-        "txn-conflict-64",
-        "Kubernetes conflict, 64 connections",
     ),
     _throughput_row("bulk-new", "Txn of 100 puts, new keys, 8 connections", RatioGoal(2.0)),
     _throughput_row("bulk-over", "Txn of 100 puts, existing keys, 8 connections", RatioGoal(2.0)),
@@ -186,7 +227,6 @@ ONE_MEMBER: tuple[BenchmarkRow, ...] = (
 
 THREE_MEMBERS: tuple[BenchmarkRow, ...] = (
     _throughput_row("three-serial", "Put to the leader, one request at a time", RatioGoal(1.2)),
-    _throughput_row("three-8", "Put to the leader, 8 connections", RatioGoal(2.0)),
     _throughput_row("three-64", "Put to the leader, 64 connections", RatioGoal(3.0)),
     _throughput_row("three-follower-64", "Put to a follower, 64 connections", RatioGoal(2.0)),
     _throughput_row(
@@ -350,15 +390,23 @@ STANDBY: tuple[BenchmarkRow, ...] = (
 _UNBATCHED: Final = "Nothing is batched, so each message needs its own TLS record and system calls."
 _INTERPRETER: Final = "The interpreter and its modules are in memory from the start."
 _WORST_ROUND: Final = "Unknown. This is the worse of two rounds, and rusd has led in other runs."
+_CONFIRMED: Final = "rusd confirms each batch of renewals with a quorum, and etcd does not."
+_LOW_RATE: Final = "At this rate little is batched, and the code runs with cold CPU caches."
 DEFICIT_CAUSES: Final = {
+    **{
+        row.name: _CONFIRMED if load.kind == "keep-alive" else _LOW_RATE
+        for load in EVERYDAY_LOADS
+        for figure, row in load.rows().items()
+        if load.rate and (figure in ("cpu", "p50") or load.kind == "keep-alive")
+    },
     "ctl-put": "Each command starts Python and imports grpcio. etcdctl works with rusd too.",
     "objects-hash": "RocksDB verifies, decompresses and copies each value, which etcd does not.",
-    "start-empty": "Python imports every module before the member serves.",
+    "start-empty": "For 1.0 s, a new member waits in case an existing cluster contacts it.",
     "memory-idle": _INTERPRETER,
     "memory-20k": _INTERPRETER,
     "standby-1-lag": "rusd takes more puts per second, so the same delay is more revisions.",
     "1m-restore": "etcd copies the file. rusd converts each record to RocksDB's rows.",
-    "fleet-keepalive": _UNBATCHED,
+    "fleet-keepalive": f"The tool opens a stream for each renewal. {_CONFIRMED}",
     "fleet-watch": _UNBATCHED,
     "10m-disk": "A value below 1 KiB is stored twice, to save a lookup.",
     "10m-snapshot": "etcd sends its file as it is. rusd reads its events twice to convert them.",
@@ -369,6 +417,7 @@ DEFICIT_CAUSES: Final = {
 """Why etcd is ahead, by row."""
 
 ROWS = (
+    *EVERYDAY,
     *PRODUCTION,
     *ETCD_TOOL,
     *FLEET,

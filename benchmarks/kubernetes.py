@@ -1,4 +1,7 @@
-"""Workloads that imitate a Kubernetes control plane: a request mix, and node heartbeats."""
+"""Workloads that imitate a Kubernetes control plane: a request mix, and node heartbeats.
+
+The requests, their sizes and their shares follow tests/support/traffic/shapes.yaml.
+"""
 
 import random
 import shutil
@@ -47,7 +50,7 @@ def _updates(names: Iterable[bytes], min_bytes: int, max_bytes: int) -> list[byt
 @cache
 def _request_mix(objects: int) -> Sequence[RequestMixEntry]:
     names = [_object_key(number) for number in range(objects)]
-    gets = [requests.framed(rpc.RangeRequest(key=name)) for name in names]
+    gets = [requests.get_object(name) for name in names]
     random.Random(2).shuffle(gets)
     pages = [
         requests.framed(
@@ -56,9 +59,10 @@ def _request_mix(objects: int) -> Sequence[RequestMixEntry]:
         for name in map(_resource_prefix, range(_RESOURCES))
     ]
     return (
-        RequestMixEntry(_TXN, _updates(names, 1024, 4096), 20),
-        RequestMixEntry(_RANGE, gets, 78),
-        RequestMixEntry(_RANGE, pages, 2),
+        # Updates stand in for creates and deletes, because load.c follows a fixed set of keys.
+        RequestMixEntry(_TXN, _updates(names, 300, 3000), 71),
+        RequestMixEntry(_RANGE, gets, 28),
+        RequestMixEntry(_RANGE, pages, 1),
     )
 
 
@@ -69,7 +73,7 @@ def _watch_requests() -> list[bytes]:
     resources = range(_RESOURCES)
     prefixes = [_resource_prefix(each) for each in resources] * _WATCHERS_PER_RESOURCE
     prefixes += [_namespace_prefix(each, name) for each in resources for name in range(_NAMESPACES)]
-    return [requests.watch_prefix(prefix) for prefix in prefixes]
+    return [requests.watch_objects(prefix) for prefix in prefixes]
 
 
 def _measure_mixed(testbed: BenchmarkTestbed) -> Mapping[str, float]:
@@ -99,7 +103,9 @@ def heartbeats(testbed: BenchmarkTestbed, port: int, nodes: int = 0, seconds: fl
     names = [b"%s%010d" % (prefix, node) for node in range(nodes or testbed.sizes.nodes)]
     return testbed.generators.closed_loop(
         *(port, _TXN, _updates(names, 300, 1000), 100, 10, "--guarded"),
-        *testbed.generators.watch_options(_WATCH, [requests.watch_prefix(b"/registry/leases/")], 1),
+        *testbed.generators.watch_options(
+            _WATCH, [requests.watch_objects(b"/registry/leases/")], 1
+        ),
         seconds=seconds or testbed.sizes.seconds,
     ).rate
 

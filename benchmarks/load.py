@@ -79,7 +79,6 @@ class LoadGenerators:
         connections: int,
         streams: int,
         seconds: float,
-        scheme: str = "http",
     ) -> float:
         """Repeats one request with h2load, and returns the requests per second."""
         program = shutil.which("h2load")
@@ -89,7 +88,7 @@ class LoadGenerators:
             *(program, "-D", _ms(seconds), "--warm-up-time", _ms(_warm_up(seconds))),
             *("-c", str(connections), "-m", str(streams), "-d", str(self._message_file(body))),
             *("-H", "content-type: application/grpc", "-H", "te: trailers"),
-            f"{scheme}://127.0.0.1:{port}{path}",
+            f"http://127.0.0.1:{port}{path}",
         ]
         with self._track_cpu():
             text = command_output(command)

@@ -33,6 +33,8 @@ _PAGES: Final = (
 )
 _TABLES: Final = {**SECTIONS, "one-member": ONE_MEMBER, "three-members": THREE_MEMBERS}
 _HIGHLIGHTS: Final = {
+    "everyday-mix-200-cpu": "CPU time per request: Kubernetes' mix at 200/s, three members",
+    "everyday-mix-200-p50": "Median latency: Kubernetes' mix at 200/s, three members",
     "tool-put-all": "Writes: 1,000 clients, three members",
     "rtt2-put": "Median write latency: three members, simulated 2 ms round trip",
     "tool-range": "Linearizable reads of one key: 1,000 clients, three members",
@@ -166,6 +168,8 @@ def write_documentation(root: Path) -> None:
         "shapes": shapes.report(),
         "sizing": _sizing_table(sizing),
     }
+    if everyday := runs.get("everyday"):
+        parts["everyday"] += f"\n\nThe members ran on {dict(everyday.machine)['Python']}."
     for page in _PAGES:
         _fill_markers(root / page, parts)
     (root / "docs/pictures/benchmarks.svg").write_text(render_chart(highlights))

@@ -44,18 +44,38 @@ def puts(group: str, size: int, first: int | None = None) -> bytes:
     return framed(request)
 
 
+def _put_if_unchanged(name: bytes, value: bytes, revision: int) -> rpc.TxnRequest:
+    return rpc.TxnRequest(
+        compare=[rpc.Compare(key=name, target=rpc.Compare.MOD, mod_revision=revision)],
+        success=[rpc.RequestOp(request_put=rpc.PutRequest(key=name, value=value))],
+    )
+
+
+def create(name: bytes, value: bytes) -> bytes:
+    """Returns a Kubernetes create: put the key if it does not exist."""
+    return framed(_put_if_unchanged(name, value, 0))
+
+
 def update(name: bytes, value: bytes, revision: int = 0) -> bytes:
     """Returns a Kubernetes update: put the key if its mod revision equals `revision`, else
     get it.
     """
-    request = rpc.TxnRequest()
-    compare = request.compare.add()
-    compare.key = name
-    compare.target = rpc.Compare.MOD
-    compare.mod_revision = revision
-    request.success.add().request_put.CopyFrom(rpc.PutRequest(key=name, value=value))
+    request = _put_if_unchanged(name, value, revision)
     request.failure.add().request_range.CopyFrom(rpc.RangeRequest(key=name))
     return framed(request)
+
+
+def get_object(name: bytes) -> bytes:
+    """Returns a Kubernetes get, which has a limit although it names one key."""
+    return framed(rpc.RangeRequest(key=name, limit=1))
+
+
+def watch_objects(prefix: bytes) -> bytes:
+    """Returns a Kubernetes watch, whose events include the previous value."""
+    request = rpc.WatchCreateRequest(
+        key=prefix, range_end=prefix_end(prefix), progress_notify=True, prev_kv=True
+    )
+    return framed(rpc.WatchRequest(create_request=request))
 
 
 def compare_and_put(group: str, number: int | bytes, revision: int) -> bytes:
@@ -63,9 +83,9 @@ def compare_and_put(group: str, number: int | bytes, revision: int) -> bytes:
     return update(key(group, number), VALUE, revision)
 
 
-def get(group: str, number: int, *, serializable: bool = False) -> bytes:
+def get(group: str, number: int) -> bytes:
     """Returns a Range request for one key."""
-    return framed(rpc.RangeRequest(key=key(group, number), serializable=serializable))
+    return framed(rpc.RangeRequest(key=key(group, number)))
 
 
 def key_range(
@@ -102,14 +122,10 @@ def watch(name: bytes, end: bytes = b"") -> bytes:
     return framed(rpc.WatchRequest(create_request=create))
 
 
-def watch_prefix(prefix: bytes) -> bytes:
-    """Returns a request that watches all keys with a prefix."""
-    return watch(prefix, prefix_end(prefix))
-
-
 def watch_group(group: str) -> bytes:
     """Returns a request that watches all keys of a group."""
-    return watch_prefix(f"/bench/{group}/".encode())
+    prefix = f"/bench/{group}/".encode()
+    return watch(prefix, prefix_end(prefix))
 
 
 def lease_grant() -> bytes:

@@ -8,6 +8,7 @@ from typing import Any
 
 from benchmarks.goals import (
     ETCD_TOOL,
+    EVERYDAY,
     FLEET,
     ONE_MEMBER,
     PRODUCTION,
@@ -19,6 +20,7 @@ from benchmarks.goals import (
 )
 
 SECTIONS: Mapping[str, tuple[BenchmarkRow, ...]] = {
+    "everyday": EVERYDAY,
     "production": PRODUCTION,
     "tool": ETCD_TOOL,
     "fleet": FLEET,

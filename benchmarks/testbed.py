@@ -15,8 +15,7 @@ from benchmarks.load import LoadGenerators
 from rusd.pb import rpc_pb2 as rpc
 from rusd.testing import NotReadyError
 from rusd.testing.process_cluster import ProcessCluster
-from tests.support.certificates import Certificates
-from tests.support.members import Member, free_ports
+from tests.support.members import Member
 from tests.support.methods import UNARY_METHODS
 
 STREAMS = 16
@@ -119,8 +118,6 @@ class BenchmarkTestbed(ProcessCluster[Member]):
         """The time taken to load the group's initial data."""
         self.prepare_interference = 0.0
         """The CPU share of unrelated processes while the initial data was loaded."""
-        self.tls_port = 0
-        """The first member's TLS client port, or 0."""
         self.resources = ExitStack()
         """Helper processes, which are closed with the members."""
         self.versions: dict[str, str] = {}
@@ -198,24 +195,6 @@ class BenchmarkTestbed(ProcessCluster[Member]):
         """Repeats one request with h2load, and returns the requests per second."""
         return self.generators.h2load(
             port or self.port, path, body, connections, streams, self.sizes.seconds
-        )
-
-    def repeat_with_tls(self, path: str, body: bytes, connections: int) -> float:
-        """Repeats one request with h2load over TLS, and returns the requests per second."""
-        return self.generators.h2load(
-            self.tls_port, path, body, connections, STREAMS, self.sizes.seconds, "https"
-        )
-
-    def serve_tls(self) -> None:
-        """Adds a TLS client listener to the first member. Call it before `start`."""
-        (self.tls_port,) = free_ports(1)
-        member = self.member
-        certificates = Certificates.generate(member.directory / "certificates")
-        urls = f"{member.client_url},https://{member.host}:{self.tls_port}"
-        member.flags = (
-            *member.flags,
-            *("--listen-client-urls", urls),
-            *certificates.key_pair_flags("server"),
         )
 
     def fill(self, group: str, keys: int) -> None:

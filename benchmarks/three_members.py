@@ -175,7 +175,6 @@ GROUPS: tuple[WorkloadGroup, ...] = (
         no_data,
         (
             saturated_puts("three-serial", BenchmarkTestbed.leader, 1, 1),
-            saturated_puts("three-8", BenchmarkTestbed.leader, 8),
             saturated_puts("three-64", BenchmarkTestbed.leader, 64),
             saturated_puts("three-follower-64", BenchmarkTestbed.follower, 64),
             member_workload("three-update-64", BenchmarkTestbed.leader, updates),

@@ -67,6 +67,9 @@ LOADS: Final = {
     "put": _closed_loop_load("Put", requests.put("k"), 64, STREAMS, 1),
     "put, one at a time": _closed_loop_load("Put", requests.put("k"), 1, 1, 10),
     "get": _closed_loop_load("Range", requests.get("k", 0), 64, STREAMS, 1),
+    "Kubernetes' get": _closed_loop_load(
+        "Range", requests.get_object(requests.key("k", 0)), 64, STREAMS, 1
+    ),
     "range of 1,000 keys": _closed_loop_load("Range", requests.key_range("k", 1000), 4, 1, 10),
     "Kubernetes' update": _updates,
     "Txn of 100 puts": _closed_loop_load("Txn", requests.puts("bulk", 100), 8, 4, 50),

@@ -107,7 +107,7 @@ def updates(testbed: BenchmarkTestbed, port: int) -> float:
 
 
 def _creates(testbed: BenchmarkTestbed) -> float:
-    body = requests.compare_and_put("create", requests.CALL_NUMBER, 0)
+    body = requests.create(requests.key("create", requests.CALL_NUMBER), requests.VALUE)
     return testbed.generators.closed_loop(
         testbed.port, _TXN, body, 64, STREAMS, seconds=testbed.sizes.seconds
     ).rate
@@ -357,7 +357,6 @@ def _max_latency_during_defrag(testbed: BenchmarkTestbed) -> float:
 
 
 _GET_ONE = requests.get("one", 0)
-_GET_ONE_SERIALIZABLE = requests.get("one", 0, serializable=True)
 
 GROUPS: tuple[WorkloadGroup, ...] = (
     WorkloadGroup(
@@ -378,8 +377,6 @@ GROUPS: tuple[WorkloadGroup, ...] = (
             _distinct_puts("put-1", 1),
             _distinct_puts("put-8", 8),
             _distinct_puts("put-64", 64),
-            _repeated("put-same-8", _PUT, requests.put("same", 0), 8),
-            _repeated("put-same-64", _PUT, requests.put("same", 0), 64),
         ),
     ),
     _compacted_puts("put-4k", 4 << 10),
@@ -390,38 +387,14 @@ GROUPS: tuple[WorkloadGroup, ...] = (
         (
             _repeated("range-8", _RANGE, _GET_ONE, 8),
             _repeated("range-64", _RANGE, _GET_ONE, 64),
-            single_row(
-                "range-light-64",
-                lambda testbed: (
-                    testbed.generators.closed_loop(
-                        testbed.port, _RANGE, _GET_ONE, 64, STREAMS, seconds=testbed.sizes.seconds
-                    ).rate
-                ),
-            ),
-            _repeated("serial-8", _RANGE, _GET_ONE_SERIALIZABLE, 8),
-            _repeated("serial-64", _RANGE, _GET_ONE_SERIALIZABLE, 64),
         ),
-    ),
-    WorkloadGroup(
-        "tls",
-        put_one_key,
-        (
-            single_row(
-                "tls-put",
-                lambda testbed: testbed.repeat_with_tls(_PUT, requests.put("same", 0), 64),
-            ),
-            single_row("tls-range", lambda testbed: testbed.repeat_with_tls(_RANGE, _GET_ONE, 64)),
-        ),
-        configure=BenchmarkTestbed.serve_tls,
     ),
     WorkloadGroup(
         "txn",
-        put_one_key,
+        no_data,
         (
             single_row("txn-update-64", lambda testbed: updates(testbed, testbed.port)),
             single_row("txn-create-64", _creates),
-            # The key was put once, so its mod revision is at least 2 and never 1.
-            _repeated("txn-conflict-64", _TXN, requests.compare_and_put("one", 0, 1), 64),
             single_row("heartbeats", lambda testbed: heartbeats(testbed, testbed.port)),
         ),
     ),

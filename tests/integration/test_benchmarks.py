@@ -26,6 +26,8 @@ from benchmarks.testbed import SHORT, BenchmarkTestbed, WorkloadGroup, call, no_
 from rusd.pb import rpc_pb2 as rpc
 from rusd.testing import NotReadyError
 from tests.support.members import Member, rusd_command
+from tests.support.methods import METHODS
+from tests.support.traffic import describe_fields, recorded_shapes
 
 ROOT = Path(__file__).parents[2]
 GENERATED = (
@@ -36,7 +38,7 @@ GENERATED = (
     "docs/request-costs.md",
 )
 MACHINE = {
-    **dict.fromkeys(("processor", "memory", "rusd", "etcd", "commit"), "abc"),
+    **dict.fromkeys(("processor", "memory", "Python", "rusd", "etcd", "commit"), "abc"),
     "disk": "ext4, 1,000 fdatasync a second",
 }
 
@@ -80,6 +82,16 @@ def test_goal_is_met_only_on_the_better_side_of_its_threshold(
     assert row.meets_goal(etcd, rusd) is met
 
 
+def test_kubernetes_requests_have_the_recorded_shapes() -> None:
+    recorded = {(shape.method, shape.fields) for shape in recorded_shapes()["kubernetes"]}
+    for method, body in (
+        ("/etcdserverpb.KV/Range", requests.get_object(b"k")),
+        ("/etcdserverpb.KV/Txn", requests.create(b"k", b"v")),
+        ("/etcdserverpb.KV/Txn", requests.update(b"k", b"v", 2)),
+    ):
+        assert (method, describe_fields(METHODS[method].request.FromString(body[5:]))) in recorded
+
+
 @pytest.fixture
 def checkout(tmp_path: Path) -> Path:
     """A copy of the recorded results, and of the files that are generated from them."""
@@ -117,7 +129,7 @@ def _render(checkout: Path, runs: dict[str, SectionRun], page: str) -> str:
 def test_each_section_of_the_page_names_its_own_etcd_version(checkout: Path) -> None:
     page = _render(checkout, _tied_runs(), "docs/benchmarks.md")
     versions = re.findall(r"^Measured against etcd (\S+)", page, re.MULTILINE)
-    assert versions == ["3.0.0", "3.1.0", "3.2.0", "3.3.0", "3.3.0", "3.4.0", "3.5.0"]
+    assert versions == ["3.0.0", "3.1.0", "3.2.0", "3.3.0", "3.4.0", "3.4.0", "3.5.0", "3.6.0"]
 
 
 def test_pages_show_where_etcd_is_ahead_and_what_was_not_measured(checkout: Path) -> None:
@@ -160,9 +172,9 @@ def test_readme_labels_rows_from_other_runs_and_from_partial_ones(checkout: Path
         for first_word, numbers in re.findall(r"^\| (\w+).*<sup>\[(.*)\]", block, re.MULTILINE)
     }
     assert notes["Failover"] == "Measured at commit def, in a later run."
-    assert "etcd 3.4.0" in notes["Watch"]
+    assert "etcd 3.5.0" in notes["Watch"]
     assert "interrupted" in notes["Watch"]
-    assert "Writes" not in notes
+    assert "Kubernetes' mix at 200/s, three members |" in block
     assert "7.00 ms, but **failed** in a round" in block
     assert "rusd failed 1 of the workloads" in block
 

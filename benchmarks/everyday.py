@@ -1,0 +1,97 @@
+"""Measures three members with mutual TLS under the requests and rates of real clients.
+
+tests/support/etcd-3.7/everyday sends the loads, with etcd's Go client.
+"""
+
+import json
+import subprocess
+from collections.abc import Mapping
+from functools import partial
+
+from benchmarks.fleet import configure_members
+from benchmarks.goals import EVERYDAY_LOADS, EverydayLoad
+from benchmarks.load import LoadError
+from benchmarks.machine import threads
+from benchmarks.testbed import BenchmarkTestbed, Workload, WorkloadGroup, no_data
+from tests.support.go_programs import build_go_program
+
+
+def _cpu_seconds_by_thread(testbed: BenchmarkTestbed) -> dict[int, float]:
+    return {thread: used for each in testbed.members for thread, _, used in threads(each.pid)}
+
+
+def _command(load: EverydayLoad, testbed: BenchmarkTestbed) -> list[str]:
+    leader = testbed.leader()
+    certificates = leader.certificates
+    assert certificates is not None
+    return [
+        str(build_go_program("everyday")),
+        f"-load={load.kind}",
+        f"-rate={load.rate}",
+        f"-duration={testbed.sizes.paced_seconds if load.rate else testbed.sizes.seconds}s",
+        f"-keys={testbed.sizes.keys}",
+        f"-cacert={certificates['ca.crt']}",
+        f"-cert={certificates['client.crt']}",
+        f"-key={certificates['client.key']}",
+        leader.client_url,
+        *(member.client_url for member in testbed.members if member is not leader),
+    ]
+
+
+def _measure(load: EverydayLoad, testbed: BenchmarkTestbed) -> Mapping[str, float]:
+    log_file = testbed.generators.directory / "everyday.log"
+    with (
+        log_file.open("w") as log,
+        subprocess.Popen(
+            _command(load, testbed), stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log
+        ) as process,
+    ):
+        assert process.stdout is not None
+        process.stdout.readline()  # the warm-up has ended
+        before = _cpu_seconds_by_thread(testbed)
+        line = process.stdout.readline()
+        after = _cpu_seconds_by_thread(testbed)
+    if process.returncode:
+        raise LoadError(log_file.read_text())
+    result = json.loads(line)
+    cpu_seconds = sum(used - before.get(thread, 0) for thread, used in after.items())
+    figures = {
+        "cpu": 1e6 * cpu_seconds / result["calls"],
+        "rate": result["calls"] / result["seconds"],
+        "p50": result["p50_ms"],
+        "p99": result["p99_ms"],
+        "max": result["max_ms"],
+    }
+    return {row.name: figures[figure] for figure, row in load.rows().items()}
+
+
+def _workloads(*, is_compaction: bool) -> tuple[Workload, ...]:
+    return tuple(
+        Workload(
+            tuple(row.name for row in load.rows().values()),
+            partial(_measure, load),
+            meters_cpu=False,
+        )
+        for load in EVERYDAY_LOADS
+        if (load.kind == "compaction") is is_compaction
+    )
+
+
+GROUPS: tuple[WorkloadGroup, ...] = (
+    WorkloadGroup(
+        "everyday",
+        no_data,
+        _workloads(is_compaction=False),
+        members=3,
+        configure=configure_members,
+        rounds=lambda sizes: sizes.many_rounds,
+    ),
+    WorkloadGroup(
+        "everyday-compaction",
+        no_data,
+        _workloads(is_compaction=True),
+        members=3,
+        configure=configure_members,
+        rounds=lambda _: 1,  # of ten compactions
+    ),
+)
