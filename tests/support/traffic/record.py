@@ -25,10 +25,10 @@ from tests.e2e.kubernetes.namespace import TIMEOUT_FLAG, CheckNamespace
 from tests.e2e.kubernetes.nodes import FakeNodes
 from tests.e2e.patroni import PatroniNode
 from tests.support.certificates import Certificates
-from tests.support.client.proxy import FaultProxy
 from tests.support.go_programs import build_go_program
 from tests.support.members import Member, wait_for
 from tests.support.programs import run_command
+from tests.support.proxy import FaultProxy
 from tests.support.traffic import SHAPES_FILE, RecordedShape, describe_fields
 from tests.support.traffic.decode import SentRequest, decode_requests
 
