@@ -6,7 +6,8 @@ A guard is a line below a comment that names the tests that depend on it:
 
 Its mutants are the line's removals, so each condition is tested from both sides. A selector, as in
 `# Guard (is_outdated -> False):`, chooses the mutants whose description ends with it instead. Use
-one if the other removals change nothing, or if the tests are slow.
+one if the tests are slow. `# Guard (except ENDING; ENDING):` leaves out removals that change
+nothing, or only the cost.
 """
 
 import re
@@ -49,13 +50,7 @@ def find_guards(path: Path) -> Iterator[Guard]:
     ]
     mutants = mutants_of(path, source, [line for _, line in comments]) if comments else []
     for comment, line in comments:
-        selector = comment["selector"]
-        found = [
-            each
-            for each in mutants
-            if each.line == line
-            and (each.change.endswith(selector) if selector else each.kind is Kind.REMOVAL)
-        ]
+        found = _select([each for each in mutants if each.line == line], comment["selector"])
         if not found:
             raise ValueError(f"{path}:{line}: the guard has no mutant")
         tests = []
@@ -65,6 +60,13 @@ def find_guards(path: Path) -> Iterator[Guard]:
                 raise ValueError(f"{path}:{line}: there is no test {name}")
             tests += [each + bracket + parameters for each in _tests_by_name()[name]]
         yield Guard(found, tests)
+
+
+def _select(mutants: list[Mutant], selector: str | None) -> list[Mutant]:
+    if selector and not selector.startswith("except "):
+        return [each for each in mutants if each.change.endswith(selector)]
+    excluded = tuple(selector.removeprefix("except ").split("; ")) if selector else ()
+    return [x for x in mutants if x.kind is Kind.REMOVAL and not x.change.endswith(excluded)]
 
 
 @cache
