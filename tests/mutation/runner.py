@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from importlib.util import cache_from_source
 from pathlib import Path
 from queue import SimpleQueue
-from typing import Final
+from typing import IO, Final
 
 import pytest
 
@@ -48,7 +48,7 @@ def find_survivors(plan: Mapping[Mutant, Stages], root: Path = ROOT) -> list[Mut
 
     Raises ControlError if a test that killed a mutant also fails without it.
     """
-    worker_count = os.cpu_count() or 1
+    worker_count = 2 * (os.cpu_count() or 1)  # many tests wait
     idle_copies: SimpleQueue[Path] = SimpleQueue()
 
     def find_killer(mutant: Mutant) -> str | None:
@@ -104,9 +104,10 @@ def _first_failure(copy: Path, tests: Iterable[str]) -> str | None:
             stderr=output,
             start_new_session=True,
         )
-        status = process.wait()
+        status = _wait_while_it_prints(process, output)
         with suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)  # members that a failed test left behind
+            os.killpg(process.pid, signal.SIGKILL)  # also the members of a failed test
+        process.wait()
         output.seek(0)
         text = output.read()
     if status == pytest.ExitCode.OK:
@@ -117,4 +118,15 @@ def _first_failure(copy: Path, tests: Iterable[str]) -> str | None:
         if "while loading conftest" in text:
             return "the import of rusd"
         raise ControlError(text)
-    return f"the exit of pytest with status {status}"
+    return "a hang of pytest" if status is None else f"the exit of pytest with status {status}"
+
+
+def _wait_while_it_prints(process: subprocess.Popen[bytes], output: IO[str]) -> int | None:
+    """Returns the exit status, or None if the process has hung. A test's own timeout cannot end a
+    blocked teardown, or a thread that keeps Python from exiting.
+    """
+    printed_bytes = -1
+    while printed_bytes < (printed_bytes := os.fstat(output.fileno()).st_size):
+        with suppress(subprocess.TimeoutExpired):
+            return process.wait(1.2 * _TEST_TIMEOUT_S)
+    return None
