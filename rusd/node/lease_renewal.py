@@ -1,7 +1,8 @@
 """Serves LeaseKeepAlive and LeaseTimeToLive on the leader; followers forward these requests.
 
 The leader responds only after a quorum has confirmed its leadership. Otherwise a newer leader may
-already have expired the lease.
+already have expired the lease. As for a read, the follower that forwards a renewal counts towards
+that quorum (decision 0087).
 """
 
 import struct
@@ -121,7 +122,8 @@ class LeaseRenewer:
                     done(renewed[lease])
 
     async def _renew(self, leases: list[int]) -> list[int]:
-        body = b"".join(map(_INT64_STRUCT.pack, leases))
+        # The term must be read after these renewals arrived. It may be outdated by a retry.
+        body = b"".join(map(_INT64_STRUCT.pack, [self._replica.raw.term, *leases]))
         return _unpack_int64s(
             await self._call_leader(PeerMethod.KEEP_ALIVE, body, self._serve_renew)
         )
@@ -152,8 +154,8 @@ class LeaseRenewer:
 
     # The leader's side.
 
-    async def _serve_renew(self, _member: int, body: bytes) -> bytes:
-        leases = _unpack_int64s(body)
+    async def _serve_renew(self, member: int, body: bytes) -> bytes:
+        term, *leases = _unpack_int64s(body)
         renewed: dict[int, int] = {}
         replica = self._replica
         if replica.is_apply_delayed and replica.is_ready_leader and self._role.is_writable:
@@ -162,7 +164,8 @@ class LeaseRenewer:
                 with suppress(NoSuchLeaseError):
                     self._expirer.renew(lease)
         while remaining := [lease for lease in leases if lease not in renewed]:
-            await self._confirm_leadership()
+            if not self._is_confirmed_by(member, term):
+                await self._confirm_leadership()
             if not self._role.is_writable:
                 # The next primary may already count this lease's TTL, and would not know of this.
                 return _INT64_STRUCT.pack(NOT_PRIMARY_TTL) * len(leases)
@@ -189,6 +192,17 @@ class LeaseRenewer:
         request = LeaseTimeToLiveRequest.FromString(body)
         await self._confirm_leadership()
         return time_to_live(self._lessor, request).SerializeToString()
+
+    def _is_confirmed_by(self, member: int, term: int) -> bool:
+        """Returns whether a request that `member` sent in `term` needs no ReadIndex round, and no
+        wait for the log, in which a lease may have been revoked.
+        """
+        replica = self._replica
+        raw = replica.raw
+        # Guard: node/test_lease_renewal.py
+        is_current = replica.is_ready_leader and replica.applied_index >= raw.commit
+        # Guard: node/test_lease_renewal.py
+        return is_current and raw.is_leader_confirmed_by(member, term)
 
     async def _confirm_leadership(self) -> None:
         """Confirms with a quorum that this member is the leader. Raises one of

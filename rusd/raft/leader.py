@@ -552,14 +552,20 @@ class Leader:
             # Earlier leaders may have committed more than this one knows of.
             if has_room:
                 self._early_reads.append((member, term, context))
-        # Guard: raft/test_read_index.py
-        elif term == self.term and self._is_quorum_with(member):
+        elif self.is_confirmed_by(member, term):
             # The request may have been sent before the waiting reads arrived, so it confirms none.
             self._release_read(member, self.log.commit, context)
         elif has_room:
             self.reads.add(self.log.commit, member, context)
             self._release_confirmed_reads()
             self._read_round_due = True
+
+    def is_confirmed_by(self, member: int, term: int) -> bool:
+        """Returns whether a request that `member` sent in `term` shows, by itself, that no later
+        leader had been elected by then.
+        """
+        # Guard: raft/test_read_index.py
+        return term == self.term and self._is_quorum_with(member)
 
     def _is_quorum_with(self, member: int) -> bool:
         # Guard: raft/test_read_index.py

@@ -83,6 +83,13 @@ class RawNode:
         """
         return self._core.read_index(context)
 
+    def is_leader_confirmed_by(self, member: int, term: int) -> bool:
+        """Returns whether this member is the leader, and a request that `member` sent in `term`
+        confirms that as a ReadIndex round would (decision 0087).
+        """
+        leader = self._core.leader_state
+        return leader is not None and leader.is_confirmed_by(member, term)
+
     def transfer_leader(self, to: int, reason: bytes = b"") -> None:
         """Requests a leader transfer to the voter `to`. Does nothing if no leader is known."""
         self._core.transfer_leader(to, reason)

@@ -1,12 +1,14 @@
 """Tests that a lease lasts as long as its holder was told, across leader changes."""
 
 import asyncio
+import struct
 from pathlib import Path
 
 import pytest
 
 from rusd.node.errors import LeaderChangedError, NoLeaderError
 from rusd.node.proposer import ProposalLimits
+from rusd.pb.rpc_pb2 import LeaseRevokeRequest
 from rusd.raft.message import MessageKind
 from tests.support.inprocess_cluster import ClusterMember, InProcessCluster, inprocess_cluster
 from tests.support.inprocess_member import ResponseRecorder, until
@@ -25,6 +27,69 @@ async def test_renewal_through_follower_restarts_ttl_at_leader(cluster: InProces
     assert await cluster[2].renew(1) == 100
     assert seconds_left(cluster[1], 1) == 100
     assert await cluster[2].renew(999) == 0
+
+
+async def test_only_a_renewal_on_the_leader_needs_a_read_index_round(
+    cluster: InProcessCluster,
+) -> None:
+    await cluster[1].grant(7, 100)
+    await cluster.wait_until_synced()
+    batcher = cluster[1].consensus.read_index
+    before = batcher._read_index_context
+    assert await cluster[2].renew(7) == 100
+    assert batcher._read_index_context == before
+    assert await cluster[1].renew(7) == 100
+    assert batcher._read_index_context == before + 1
+
+
+async def forward_renewal(
+    leader: ClusterMember, lease: int, sender: int, term: int
+) -> asyncio.Future[bytes]:
+    """Delivers a follower's renewal, and returns once the leader responds or waits for a round."""
+    renewer = leader.consensus.lease_renewer
+    renewal = asyncio.ensure_future(renewer._serve_renew(sender, struct.pack(">qq", term, lease)))
+    batcher = leader.consensus.read_index
+    await until(lambda: renewal.done() or batcher.pending_count, "the leader handles it")
+    return renewal
+
+
+@pytest.mark.parametrize(("sender", "terms_ahead"), [(2, 1), (2, -1), (99, 0)])
+async def test_renewal_from_another_term_or_a_non_voter_confirms_no_leader(
+    cluster: InProcessCluster, sender: int, terms_ahead: int
+) -> None:
+    await cluster.wait_until_synced()
+    cluster.isolate(1)
+    renewal = await forward_renewal(cluster[1], 8, sender, cluster[1].raw_node.term + terms_ahead)
+    assert not renewal.done()
+    renewal.cancel()
+
+
+async def test_forwarded_renewal_waits_for_a_committed_revocation(
+    cluster: InProcessCluster,
+) -> None:
+    leader = cluster[1]
+    await leader.grant(9, 100)
+    await cluster.wait_until_synced()
+    leader.stall_apply()
+    await cluster[2].request(LeaseRevokeRequest(ID=9))
+    renewal = await forward_renewal(leader, 9, 2, leader.raw_node.term)
+    leader.resume_apply()
+    assert await renewal == bytes(8)
+
+
+async def test_forwarded_renewal_waits_until_a_new_leader_has_committed(
+    cluster: InProcessCluster,
+) -> None:
+    """Its commit index may be below a revocation that the previous leader has acknowledged."""
+    await cluster[1].grant(10, 100)
+    await cluster.wait_until_synced()
+    cluster.drop_messages(MessageKind.APPEND_REPLY, 2)
+    cluster[1].raw_node.transfer_leader(2)
+    cluster[1].replica.run()
+    await until(lambda: cluster[2].replica.is_leader, "the follower is elected")
+    renewal = await forward_renewal(cluster[2], 10, 3, cluster[2].raw_node.term)
+    assert not renewal.done()
+    renewal.cancel()
 
 
 async def test_read_index_of_the_previous_leader_does_not_confirm_leadership(
