@@ -75,7 +75,7 @@ CASES: Final = [
 ]
 EXHAUSTIVE_CASE_COUNT: Final = len(CASES)
 SAMPLED_CASE_COUNT: Final = 120
-"""The number of random cases with two or five members that a run without arguments adds."""
+"""The number of random cases with two or five members that a whole run adds."""
 
 
 def case_of(seed: int) -> MatrixCase:
@@ -331,7 +331,6 @@ SIMULATION: Final = Simulation("tests.sim.matrix", MatrixRun, {}, {})
 if __name__ == "__main__":
     from tests.sim import matrix  # worker processes cannot import `__main__`
 
-    sys.argv += (
-        [] if sys.argv[1:] else ["--seeds", f"0..{EXHAUSTIVE_CASE_COUNT + SAMPLED_CASE_COUNT}"]
-    )
+    if sys.argv[1:] in ([], ["--compiled"]):
+        sys.argv += ["--seeds", f"0..{EXHAUSTIVE_CASE_COUNT + SAMPLED_CASE_COUNT}"]
     sys.exit(main(matrix.SIMULATION))

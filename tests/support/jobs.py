@@ -162,8 +162,9 @@ SOAK: Final = {
         checks="the quick tests, with all extensions deleted",
     ),
     "sim/matrix": Job(
-        "make matrix",
-        build=Build.INTERPRETED,
+        "python -m tests.sim.matrix --compiled",
+        ("cc",),
+        build=Build.OWN,
         checks="the safety invariants, for each combination of disk states and start order",
     ),
     "spec": Job(
@@ -262,7 +263,6 @@ SOAK: Final = {
     ),
     "client-versions": Job(
         "tests/integration/client/versions $VENV/bin/python",
-        build=Build.INTERPRETED,
         checks="the oldest and newest grpcio and protobuf",
     ),
     **{
@@ -326,7 +326,6 @@ SOAK: Final = {
         "python -m tests.e2e.containers.unit",
         ("debootstrap", "systemd-nspawn"),
         needs_root=True,
-        build=Build.INTERPRETED,
         checks="the systemd unit",
     ),
     "image": Job(

@@ -31,14 +31,14 @@ _BUILD_ENV_VARS: Final = ("CC", "CFLAGS", "MYPYC_OPT_LEVEL")
 def main() -> None:
     """Recreates the directory named on the command line. Run it from the repository root."""
     directory = Path(sys.argv[1])
-    libraries = _extension_archive(*map(Path, sys.argv[2:]))
+    libraries = extension_archive(*map(Path, sys.argv[2:]))
     shutil.rmtree(directory, ignore_errors=True)
     shutil.copytree("rusd", directory / "rusd", ignore=shutil.ignore_patterns("__pycache__"))
     with ZipFile(libraries) as archive:
         archive.extractall(directory)
 
 
-def _extension_archive(installed: Path | None = None) -> Path:
+def extension_archive(installed: Path | None = None) -> Path:
     """Returns the cached zip of extension modules for these sources, building it if needed."""
     cache_dir = _CACHE_DIR / "compiled"
     cache_dir.mkdir(parents=True, exist_ok=True)

@@ -2,6 +2,7 @@
 it.
 
 `python -m tests.e2e.containers.unit`, as root, with debootstrap and systemd-nspawn: a minute.
+The unit runs the cached compiled build, so this needs Debian 12's Python version, 3.11.
 """
 
 import os
@@ -14,6 +15,7 @@ from pathlib import Path
 
 from tests.e2e.containers.debian_root import ROOT, create_debian_root, run_in_chroot
 from tests.support.members import wait_for
+from tests.support.native import extension_archive
 
 _TIMEOUT_S = 30.0
 
@@ -32,6 +34,9 @@ def main() -> None:
             cwd=ROOT, env={**os.environ, "RUSD_COMPILE": "0"}, check=True,
         )  # fmt: skip
         run_in_chroot(root, f"cd /root\n{install}")
+        (packages,) = root.glob("opt/rusd-*/lib/python*/site-packages")
+        shutil.unpack_archive(extension_archive(), packages)
+        run_in_chroot(root, "rusd --version | grep 'Compiled: yes'")
         shutil.copy(ROOT / "cluster/rusd.service", root / "etc/systemd/system")
         run_in_chroot(root, "systemctl enable rusd")
         isolation = ["--private-network", "--register=no", "--keep-unit", "--console=pipe"]
