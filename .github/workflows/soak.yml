@@ -30,7 +30,7 @@ jobs:
     env:  # shorter than a release's runs, and within a runner's disk
       CHAOS_MB: 50
       FAULTS_ARGS: --minutes=5
-      SOAK_RUNS: 5
+      SOAK_RUNS: 10
     steps:
       - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8  # v5.0.0
       - run: .github/prepare-container && .ci/run install

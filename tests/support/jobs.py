@@ -26,7 +26,7 @@ from typing import Final
 import click
 
 from tests.faults.scenarios import SCENARIOS
-from tests.support.long_checks import FILTERS, WHOLE_RUN_SIZES, JobResult, ResultsPage, job_of
+from tests.support.long_checks import FILTERS, WHOLE_RUN_SIZES, JobResult, ResultsPage
 from tests.support.requirements import COMPILED_RUN_VARIABLE
 
 _IMPLICIT_PARAMETERS: Final = {"CI", "MYPYC_OPT_LEVEL", "TLA2TOOLS", *FILTERS} - {
@@ -212,10 +212,17 @@ SOAK: Final = {
         needs_root=True,
         checks="`rusd.client` while members fail",
     ),
-    "tests": Job(
-        f"{_WITH_ETCD} python -m pytest -n0 -m soak",
-        checks="the tests marked `soak`, including the commands in the documentation",
-    ),
+    **{
+        f"tests/{part}": Job(
+            f"{_WITH_ETCD} python -m pytest -n0 -m soak {paths}",
+            checks="the tests marked `soak`, including the commands in the documentation",
+        )
+        for part, paths in (
+            ("cluster", "tests/integration/cluster"),
+            ("standby", "tests/integration/standby"),
+            ("others", "--ignore=tests/integration/cluster --ignore=tests/integration/standby"),
+        )
+    },
     "mutations/guards": Job(
         "python -m tests.mutation guards $MUTATIONS",
         build=Build.INTERPRETED,
@@ -265,18 +272,21 @@ SOAK: Final = {
         "tests/integration/client/versions $VENV/bin/python",
         checks="the oldest and newest grpcio and protobuf",
     ),
+    # Each run has a random seed, so the parts of a kind share its runs, rounded up.
     **{
-        f"compat/{kind}": Job(
-            f"python -m tests.compat --kind {kind} --steps 5000 --runs $SOAK_RUNS",
+        f"compat/{kind}/{part + 1}": Job(
+            f"python -m tests.compat --kind {kind} --steps 5000"
+            f" --runs $((($SOAK_RUNS + {parts - 1}) / {parts}))",
             checks=requests,
         )
-        for kind, requests in (
-            ("kv", "the same random requests to etcd and to rusd: keys, leases and watches"),
-            ("auth", "users and roles"),
-            ("jwt", "JWT"),
-            ("any", "arbitrary field values"),
-            ("newer", "against etcd 3.7"),
+        for kind, parts, requests in (
+            ("kv", 2, "the same random requests to etcd and to rusd: keys, leases and watches"),
+            ("auth", 10, "users and roles"),
+            ("jwt", 10, "JWT"),
+            ("any", 10, "arbitrary field values"),
+            ("newer", 2, "against etcd 3.7"),
         )
+        for part in range(parts)
     },
     "programs/patroni": Job(
         "python -m tests.e2e.patroni",
@@ -385,10 +395,10 @@ def _run_job(job: Job, build: str, page: ResultsPage | None) -> JobResult:
 
 
 def select_jobs(jobs: Mapping[str, Job], names: Iterable[str]) -> dict[str, Job]:
-    """Returns the named parts, and all parts of the named jobs. Raises click.UsageError."""
+    """Returns the named jobs or parts, each with all its parts. Raises click.UsageError."""
     selected = {}
     for name in names:
-        parts = {part: job for part, job in jobs.items() if name in (part, job_of(part))}
+        parts = {part: job for part, job in jobs.items() if f"{part}/".startswith(f"{name}/")}
         if not parts:
             raise click.UsageError(f"there is no job {name}; choose from {', '.join(jobs)}")
         selected.update(parts)

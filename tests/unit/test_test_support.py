@@ -146,6 +146,12 @@ def test_job_has_passed_only_when_all_its_parts_have(tmp_path: Path) -> None:
     assert "| `a` | x | passed | interpreted |" in page.render()
 
 
+def test_name_of_a_part_selects_its_own_parts() -> None:
+    jobs = dict.fromkeys(("a/b/1", "a/b/10", "a/bc"), _job("true"))
+    assert list(select_jobs(jobs, ["a/b"])) == ["a/b/1", "a/b/10"]
+    assert list(select_jobs(jobs, ["a/b/1"])) == ["a/b/1"]
+
+
 def test_concurrent_job_runners_lose_no_result(tmp_path: Path) -> None:
     page = _new_page(tmp_path, {str(number): "" for number in range(40)})
 

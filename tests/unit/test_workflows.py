@@ -35,6 +35,12 @@ def test_nightly_groups_took_at_most_half_of_their_time_limit() -> None:
     def expected_s(job: str) -> float:
         if "$FAULTS_ARGS" in SOAK[job].command:
             return 0  # the workflow limits its time
+        return recorded_s(job)
+
+    def recorded_s(job: str) -> float:
+        if job not in recorded:  # a new part takes its share of what it was split from
+            whole, _, _ = job.rpartition("/")
+            return recorded_s(whole) / len(select_jobs(SOAK, [whole]))
         # A failure replaces the earlier pass, so a job may have none.
         run = ([each for each in recorded[job] if each["passed"]] or recorded[job])[-1]
         runs = int(soak["env"]["SOAK_RUNS"])
