@@ -80,8 +80,11 @@ class BlockableDisk:
         self._gate.set()
 
 
-class FaultyTransport(PeerTransport):
-    """The real peer transport, with the test's partitions and message drops applied."""
+class FaultyTransport:
+    """The real peer transport, with the test's partitions and message drops applied.
+
+    It wraps the transport, because a compiled class cannot be subclassed.
+    """
 
     def __init__(
         self,
@@ -100,21 +103,23 @@ class FaultyTransport(PeerTransport):
 
         # A member whose connections the test has closed must not be taken for one that has exited.
         named["on_end"] = lambda _: None
-        super().__init__(cluster_id, local_id, received, *others, **named)
+        self._real = PeerTransport(cluster_id, local_id, received, *others, **named)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._real, name)
 
     def send(self, messages: Iterable[Message]) -> None:
-        super().send([message for message in messages if self.cluster.passes(message)])
+        self._real.send([message for message in messages if self.cluster.passes(message)])
 
     async def call(self, member: int, method: int, body: bytes, timeout: float) -> bytes:
         if self.cluster.is_cut(self._member, member):
             raise PeerUnreachableError("cut")
-        return await super().call(member, method, body, timeout)
+        return await self._real.call(member, method, body, timeout)
 
 
 class ClusterMember(RunningMember):
     """A member of the three-member test cluster."""
 
-    peers: FaultyTransport
     disk: BlockableDisk
 
     @property
@@ -256,7 +261,7 @@ class InProcessCluster:
             self.environment,
             has_tick_timer=False,
             random=_NoElectionRandom(),
-            create_peer_transport=partial(FaultyTransport, self),
+            create_peer_transport=partial(cast(Any, FaultyTransport), self),
         )
         member = await ClusterMember.open_at(
             directory, *flags, environment=environment, hooks=StartupHooks(listen)
@@ -385,7 +390,7 @@ async def _start_member(
                 cluster.environment,
                 has_tick_timer=False,
                 random=_NoElectionRandom(),
-                create_peer_transport=partial(FaultyTransport, cluster),
+                create_peer_transport=partial(cast(Any, FaultyTransport), cluster),
                 max_feature_level=level,
             ),
             limits=limits,

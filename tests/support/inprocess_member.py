@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, Self
 
 from rusd.api.errors import status_of
 from rusd.config import Config
-from rusd.mvcc.store.backend import Backend
 from rusd.node.environment import REAL_ENVIRONMENT, Environment
 from rusd.node.proposal import MEMBER_CALLER
 from rusd.pb.rpc_pb2 import DefragmentResponse, PutRequest
@@ -29,6 +28,7 @@ from tests.support.extensions import archiver_of, create_extensions, load_config
 from tests.support.files import copy_consistently
 from tests.support.limits import SMALL_WAL
 from tests.support.methods import UNARY_METHODS
+from tests.support.mvcc.release import release_backend
 
 if TYPE_CHECKING:
     from rusd.extensions.archive.archiver import Archiver
@@ -258,9 +258,7 @@ class RunningMember(Member):
         await self.close(has_failed)
         for extension in self.extensions:
             extension.close()
-        # RocksDB's lock is released with the last reference to a column family, but tests keep the
-        # member.
-        self.keyspace.state.backend = Backend.__new__(Backend)
+        release_backend(self.keyspace)
         vars(self.engine).clear()
         self.log.close()
 

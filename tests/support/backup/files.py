@@ -40,6 +40,7 @@ from rusd.storage.wal import Wal
 from tests.support.backup.bbolt.files import write_bbolt
 from tests.support.limits import SMALL_WAL
 from tests.support.mvcc.keyspace_harness import final_result
+from tests.support.mvcc.release import release_backend
 from tests.support.node.snapshot.transferring import SnapshotPeer
 
 BucketContents = dict[bytes, bytes]
@@ -127,7 +128,7 @@ def recovered_applier(data: Path, wal: str = "") -> Iterator[Applier]:
         yield applier
     finally:
         log.close()
-        vars(applier.keyspace).clear()
+        release_backend(applier.keyspace)
         engine.close()
 
 

@@ -31,6 +31,7 @@ from rusd.pb.rpc_pb2 import (
 from rusd.runtime.steps import Steps, run_to_completion
 from rusd.statemachine.lessor import Lessor
 from rusd.storage.engine import Engine
+from tests.support.mvcc.release import release_backend
 
 FEWER_EXAMPLES = settings(max_examples=settings().max_examples // 3)
 """For tests whose examples are expensive: they open two databases or run watchers."""
@@ -92,8 +93,7 @@ class KeyspaceHarness:
     def close(self) -> None:
         self.keyspace.write()
         self.engine.close()
-        # The database lock is released with the last reference to a column family.
-        vars(self.keyspace).clear()
+        release_backend(self.keyspace)
         vars(self.engine).clear()
 
     def execute(self, request: Any) -> ResponseOrErrorType:

@@ -163,7 +163,8 @@ async def test_no_snapshot_is_exchanged_until_the_differing_voter_stops(tmp_path
 
         await stop_member(cluster.members.pop(2))
         await until(lambda: sides[0].is_wanted(offer), "the leader notices")
-        with patch.object(cluster[1].applier.membership, "removed", {1}):
+        with pytest.MonkeyPatch.context() as patched:
+            patched.setattr(cluster[1].applier.membership, "removed", {1})
             assert not sides[0].is_wanted(offer), "its removal would also have disconnected it"
         cluster.heal()
         await cluster.catch_up_by_snapshot(3)

@@ -91,7 +91,8 @@ async def test_member_without_a_quorum_grants_no_slot(tmp_path: Path) -> None:
         )
         assert await forged_rejoin_code(cluster, 3) == pb.GRANTED
         cluster.isolate(1)
-        with patch.object(cluster[2].consensus.read_index, "_timeout", 0.01):
+        with pytest.MonkeyPatch.context() as patched:
+            patched.setattr(cluster[2].consensus.read_index, "_timeout", 0.01)
             assert await forged_rejoin_code(cluster, 3) == pb.NO_QUORUM
 
 

@@ -2,7 +2,6 @@
 
 import json
 from pathlib import Path
-from unittest.mock import ANY
 
 from rusd.api import errors
 from rusd.node.divergence import divergence_reason
@@ -118,9 +117,9 @@ async def test_member_with_writes_that_the_cluster_has_lost_serves_no_clients(
             return cluster[1].replica.divergence is not None
 
         await until(has_stopped, "it finds the others' history")
-        assert cluster[1].replica.divergence == Divergence(
-            1, ANY, cluster[1].raw_node.commit, is_loss=False
-        )
+        found = cluster[1].replica.divergence
+        assert found is not None
+        assert found == Divergence(1, found.leader, cluster[1].raw_node.commit, is_loss=False)
         assert watching.final_statuses == [errors.STOPPED]
         await assert_rejects_clients(cluster[1])
         await put(cluster[2], b"still writable")

@@ -23,6 +23,7 @@ from rusd.storage.engine import Engine
 from rusd.storage.wal import Wal
 from tests.support.inprocess_member import CLUSTER_ID, WAIT_TIMEOUT_S, ManualClock
 from tests.support.limits import SMALL_WAL
+from tests.support.mvcc.release import release_backend
 
 SENDER = 1
 RECEIVER = 2
@@ -157,9 +158,7 @@ async def snapshot_peer(
         wal.sync()
         wal.close()
         engine.close()
-        # The database is unlocked only when the last reference to a column family is dropped, and
-        # tests keep references to members.
-        vars(applier.keyspace).clear()
+        release_backend(applier.keyspace)
         vars(engine).clear()
         log.close()
 

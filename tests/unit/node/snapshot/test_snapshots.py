@@ -32,6 +32,7 @@ from tests.support.files import copy_consistently
 from tests.support.gc_cycles import find_cyclic_garbage
 from tests.support.inprocess_member import WAIT_TIMEOUT_S, until
 from tests.support.limits import SMALL_WAL
+from tests.support.mvcc.release import release_backend
 from tests.support.node.snapshot.transferring import (
     SENDER,
     SnapshotPeer,
@@ -315,7 +316,7 @@ def recover_content(directory: Path) -> RecoveredContent:
     assert all(entry.index > persisted.snapshot.index for entry in persisted.entries)
     wal.close()
     engine.close()
-    vars(keyspace).clear()
+    release_backend(keyspace)
     vars(engine).clear()
     return found
 
