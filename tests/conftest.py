@@ -16,6 +16,7 @@ from typing import Final
 import pytest
 from hypothesis import HealthCheck, Phase, settings
 
+from rusd import is_compiled
 from rusd.extensions import EXTENSIONS
 from rusd.runtime.fd_limit import raise_limit
 from tests.support.members import Member, running_member, rusd_command
@@ -113,6 +114,8 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker("medium")
     if not EXTENSIONS and item.get_closest_marker("extensions"):
         item.add_marker(pytest.mark.skip(_NO_EXTENSIONS))
+    if item.get_closest_marker("interpreted") and is_compiled():
+        item.add_marker(pytest.mark.skip("compiled code cannot be patched"))
 
 
 class _CoreOnlyModule(pytest.Module):

@@ -56,7 +56,6 @@ from rusd.statemachine.entry import EntryRequest, RequestKind, encode, encode_id
 from rusd.statemachine.lessor import ROW_PREFIX, LeaseExpireRequest, Lessor
 from rusd.statemachine.membership import Membership
 from rusd.storage.engine import Engine
-from tests.sim.marks import plants_bug
 from tests.support.mvcc.keyspace_harness import fresh_directory
 from tests.support.mvcc.prefix_quota_recount import tracked_usage
 from tests.support.prefix_quota_requests import if_exists
@@ -294,7 +293,7 @@ def directory() -> Iterator[Path]:
     [pytest.param(10**6, 1, marks=pytest.mark.slow), (1, 5)],
     ids=["one step", "incremental"],
 )
-@plants_bug
+@pytest.mark.interpreted
 def test_exception_at_any_line_of_a_request_changes_no_state(
     large: int, stride: int, directory: Path
 ) -> None:

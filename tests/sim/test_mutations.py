@@ -6,7 +6,6 @@ Only an invariant violation counts, in a run that passes without the mutation.
 import pytest
 
 from tests.sim.core import mutations as core_mutations
-from tests.sim.marks import plants_bug
 from tests.sim.runner import find_violation
 from tests.sim.scripts import catalog
 
@@ -20,14 +19,14 @@ def test_every_member_mutation_has_a_script() -> None:
 
 
 @pytest.mark.parametrize("mutation", core_mutations.MUTATIONS)
-@plants_bug
+@pytest.mark.interpreted
 def test_core_mutation_matches_the_source(mutation: str) -> None:
     with core_mutations.SIMULATION.mutated(mutation):
         pass
 
 
 @pytest.mark.parametrize("mutation", catalog.SIMULATION.mutations)
-@plants_bug
+@pytest.mark.interpreted
 def test_member_mutation_matches_the_source(mutation: str) -> None:
     with catalog.SIMULATION.mutated(mutation):
         pass
@@ -36,7 +35,7 @@ def test_member_mutation_matches_the_source(mutation: str) -> None:
 @pytest.mark.soak
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("mutation", core_mutations.MUTATIONS)
-@plants_bug
+@pytest.mark.interpreted
 def test_core_simulation_detects_mutation(
     mutation: str,
     monkeypatch: pytest.MonkeyPatch,  # noqa: TID251 - part of the planted bug

@@ -2,7 +2,6 @@
 
 import pytest
 
-from tests.sim.marks import plants_bug
 from tests.sim.restores import SIMULATION
 from tests.sim.runner import find_violation
 
@@ -15,7 +14,7 @@ def test_restores_are_exact_or_fail(scenario: str) -> None:
 
 @pytest.mark.soak
 @pytest.mark.parametrize("mutation", SIMULATION.mutations)
-@plants_bug
+@pytest.mark.interpreted
 def test_archive_simulation_detects_mutation(mutation: str) -> None:
     scenario = SIMULATION.mutations[mutation].scenario
     assert any(find_violation(SIMULATION, scenario, seed, mutation) for seed in range(40))

@@ -5,7 +5,6 @@ Only an invariant violation exposes a bug. Any other exception shows a broken sc
 
 import pytest
 
-from tests.sim.marks import plants_bug
 from tests.sim.runner import find_violation
 from tests.sim.scripts.catalog import SIMULATION
 from tests.sim.scripts.cluster import ClusterScripts
@@ -28,7 +27,7 @@ def test_script_reaches_its_situation_without_a_violation(scenario: str, seeds: 
 
 @pytest.mark.parametrize("seeds", _SEEDS)
 @pytest.mark.parametrize("mutation", SIMULATION.mutations)
-@plants_bug
+@pytest.mark.interpreted
 def test_script_exposes_mutation(mutation: str, seeds: range) -> None:
     for seed in seeds:
         print(f"replay: python -m tests.sim.scripts --mutation {mutation} --seed {seed} --trace")

@@ -12,7 +12,6 @@ import pytest
 
 from tests.sim.cluster import SimulatedCluster
 from tests.sim.machines import Machine, World
-from tests.sim.marks import plants_bug
 from tests.sim.mutations import SIMULATION
 from tests.sim.runner import SeedReport, find_missing_events, run_seeds
 
@@ -107,7 +106,7 @@ def test_seed_is_deterministic_across_hash_seeds() -> None:
 
 
 @pytest.mark.slow
-@plants_bug
+@pytest.mark.interpreted
 def test_failure_report_includes_working_replay_command() -> None:
     mutation = ("--mutation", "lagging-watchers-get-a-batch-twice")
     run = _run_simulator("--seeds", "0..4", "--processes", "1", *mutation)

@@ -2,7 +2,6 @@
 
 import pytest
 
-from tests.sim.marks import plants_bug
 from tests.sim.runner import find_violation
 from tests.sim.standby import SIMULATION
 
@@ -18,7 +17,7 @@ def test_switchover_keeps_one_primary_and_all_writes(scenario: str) -> None:
 @pytest.mark.soak
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("mutation", SIMULATION.mutations)
-@plants_bug
+@pytest.mark.interpreted
 def test_standby_simulation_detects_mutation(mutation: str) -> None:
     scenario = SIMULATION.mutations[mutation].scenario
     for seed in range(_MAX_SEEDS):

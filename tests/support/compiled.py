@@ -1,72 +1,66 @@
 """Pytest plugin for testing the mypyc build: `pytest -p tests.support.compiled`.
 
-Compiled code cannot be monkeypatched, and interpreted classes cannot subclass compiled ones. Tests
-that need either are skipped here; they run on the interpreted code.
+Compiled code inlines `Final` constants and calls compiled functions directly, so it ignores a patch
+without an error. This plugin fails a test that makes one. Such a test should use `Environment` or a
+limits object instead, or else needs the marker `interpreted`, which skips it in this build.
 """
 
-import importlib
 import inspect
+import pkgutil
 import sys
-from collections.abc import Generator
-from typing import Any
+from pathlib import Path
+from typing import Any, Final
+from unittest import mock
 
 import pytest
 
 from rusd import is_compiled
 
-_COMPILED_CLASS_ERRORS = (
-    "interpreted classes cannot inherit from compiled",
-    "vars() argument must have __dict__ attribute",
-    "is read-only",
-    "can't set attributes of built-in/extension type",
-)
-"""Fragments of the errors raised when a test modifies a compiled class or object."""
-_original_setattr = pytest.MonkeyPatch.setattr
+_original_setattr: Final = pytest.MonkeyPatch.setattr
+_original_enter: Final = mock._patch.__enter__
 
 
 def pytest_configure() -> None:
-    """Fails the run if rusd is not compiled, and wraps `MonkeyPatch.setattr`."""
+    """Fails the run if rusd is not compiled, and checks the patches of pytest and of `mock`."""
     if not is_compiled():
         raise pytest.UsageError("the imported rusd is not compiled; run `make slow ONLY=compiled`")
-    pytest.MonkeyPatch.setattr = _setattr_or_skip  # type: ignore[method-assign]
+    pytest.MonkeyPatch.setattr = _checked_setattr  # type: ignore[method-assign]
+    mock._patch.__enter__ = _checked_enter  # type: ignore[method-assign]
 
 
-def _setattr_or_skip(
-    self: pytest.MonkeyPatch, target: Any, *arguments: Any, **options: Any
-) -> None:
-    """Calls `MonkeyPatch.setattr`, or skips the test if the target is compiled."""
-    owner = target
+def _checked_setattr(self: pytest.MonkeyPatch, target: Any, *more: Any, **options: Any) -> None:
     if isinstance(target, str):
-        owner = importlib.import_module(target.rpartition(".")[0])
-    elif not inspect.ismodule(target):
-        owner = inspect.getmodule(target) or sys.modules[type(target).__module__]
-    if getattr(owner, "__file__", "").endswith(".so") and owner.__name__.startswith("rusd."):
-        pytest.skip(f"{owner.__name__} is compiled and cannot be monkeypatched")
-    _original_setattr(self, target, *arguments, **options)
+        owner, _, name = target.rpartition(".")
+        _forbid_ignored_patch(pkgutil.resolve_name(owner), name)
+    else:
+        _forbid_ignored_patch(target, more[0])
+    _original_setattr(self, target, *more, **options)
 
 
-def _skip_on_compiled_class_error() -> Generator[None, object, object]:
-    try:
-        return (yield)
-    except (TypeError, AttributeError) as error:
-        if any(part in str(error) for part in _COMPILED_CLASS_ERRORS):
-            pytest.skip(str(error))
-        raise
+def _checked_enter(self: Any) -> Any:
+    _forbid_ignored_patch(self.getter(), self.attribute)
+    return _original_enter(self)
 
 
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_setup() -> Generator[None, object, object]:
-    """Skips a test whose fixtures modify a compiled class."""
-    return (yield from _skip_on_compiled_class_error())
+def _forbid_ignored_patch(owner: object, name: str) -> None:
+    if _is_ignored(owner, name):
+        pytest.fail(f"compiled code would ignore a patch of {name}: mark the test `interpreted`")
 
 
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_call() -> Generator[None, object, object]:
-    """Skips a test that modifies a compiled class."""
-    return (yield from _skip_on_compiled_class_error())
+def _is_ignored(owner: object, name: str) -> bool:
+    """Returns whether compiled code would keep using the original attribute."""
+    if inspect.isclass(owner):
+        return _is_compiled(owner.__module__)
+    # The fields of a compiled object can be replaced, and replacing its methods raises an error.
+    if not inspect.ismodule(owner) or not _is_compiled(owner.__name__):
+        return False
+    value = getattr(owner, name)
+    if callable(value):
+        return _is_compiled(value.__module__)
+    source = Path(inspect.getfile(owner)).with_name(f"{owner.__name__.rpartition('.')[2]}.py")
+    return f"\n{name} = " not in source.read_text()  # a variable that is not `Final` is looked up
 
 
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_teardown() -> Generator[None, object, object]:
-    """Skips a test whose teardown modifies a compiled class."""
-    return (yield from _skip_on_compiled_class_error())
+def _is_compiled(module_name: str) -> bool:
+    file = getattr(sys.modules[module_name], "__file__", "")
+    return module_name.startswith("rusd.") and file.endswith(".so")

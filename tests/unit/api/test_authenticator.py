@@ -166,6 +166,7 @@ async def test_identity_has_current_auth_revision(tmp_path: Path) -> None:
         assert identify(ResponseRecorder(), head) == AuthIdentity("both", store.revision)
 
 
+@pytest.mark.interpreted
 async def test_call_waits_for_token_issued_by_another_member(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

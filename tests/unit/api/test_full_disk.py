@@ -76,6 +76,7 @@ class HealthObserver:
         return await self.service.alarm(request)
 
 
+@pytest.mark.interpreted
 async def test_full_disk_is_reported_everywhere_until_space_is_freed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

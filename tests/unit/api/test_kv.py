@@ -154,6 +154,7 @@ async def test_physical_compact_responds_after_rows_are_deleted(tmp_path: Path) 
         ]
 
 
+@pytest.mark.interpreted
 async def test_range_stream_matches_range_and_respects_backpressure(
     tmp_path: Path, monkeypatch: Any
 ) -> None:
@@ -243,6 +244,7 @@ async def test_linearizable_reads_survive_leader_change(cluster: InProcessCluste
     assert client.final_statuses == [None]
 
 
+@pytest.mark.interpreted
 async def test_failing_read_does_not_affect_others_in_its_batch(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

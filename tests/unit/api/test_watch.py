@@ -120,6 +120,7 @@ async def test_progress_response_waits_for_pending_events(
         harness.client.sent.clear()
 
 
+@pytest.mark.interpreted
 async def test_progress_notify_reaches_only_idle_watchers_that_requested_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -33,7 +33,7 @@ from tests.support.mvcc.model import KeyspaceModel
 from tests.support.node.snapshot.transferring import SENDER, snapshot_peer
 
 
-@pytest.mark.parametrize("round_", range(2))
+@pytest.mark.parametrize("round_", [0, pytest.param(1, marks=pytest.mark.interpreted)])
 @pytest.mark.medium
 async def test_restored_member_equals_original(
     round_: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

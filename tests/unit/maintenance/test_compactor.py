@@ -3,12 +3,15 @@
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from rusd.mvcc.store.backend import Backend
 from rusd.pb.rpc_pb2 import CompactionRequest, PutRequest
 from rusd.statemachine.entry import RequestKind
 from tests.support.inprocess_member import running, until
 
 
+@pytest.mark.interpreted
 async def test_compactor_stops_the_member_when_it_cannot_write(
     tmp_path: Path, monkeypatch: Any
 ) -> None:

@@ -13,6 +13,7 @@ from tests.support.inprocess_cluster import InProcessCluster, inprocess_cluster,
 from tests.support.inprocess_member import ResponseRecorder, until
 
 
+@pytest.mark.interpreted
 async def test_lost_batches_count_only_towards_inflight_byte_limit(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

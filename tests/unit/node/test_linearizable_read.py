@@ -60,6 +60,7 @@ async def test_stopping_member_fails_pending_reads(cluster: InProcessCluster) ->
     assert isinstance(await read, StoppedError)
 
 
+@pytest.mark.interpreted
 async def test_read_waits_until_snapshot_is_installed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

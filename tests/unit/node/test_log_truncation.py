@@ -97,6 +97,7 @@ async def test_follower_catches_up_from_the_wal_which_is_then_truncated(tmp_path
         await put_until_wal_is_truncated(log, cluster[1].wal)
 
 
+@pytest.mark.interpreted
 async def test_retained_entries_do_not_fill_the_disk(tmp_path: Path) -> None:
     async with inprocess_cluster(tmp_path, environment=_ENVIRONMENT) as cluster:
         log = await _lag_behind_memory(cluster)
@@ -105,6 +106,7 @@ async def test_retained_entries_do_not_fill_the_disk(tmp_path: Path) -> None:
         assert await _count_snapshots_to_catch_up(cluster) == 1
 
 
+@pytest.mark.interpreted
 async def test_full_disk_releases_retained_entries_without_another_write(tmp_path: Path) -> None:
     async with inprocess_cluster(tmp_path, environment=_ENVIRONMENT) as cluster:
         await _lag_behind_memory(cluster)

@@ -147,6 +147,7 @@ async def test_queued_and_inflight_requests_time_out(tmp_path: Path) -> None:
         assert {b"k", b"later"} <= set(member.keyspace.live_keys(b"", None))
 
 
+@pytest.mark.interpreted
 async def test_continuously_busy_queue_causes_no_timeouts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -306,6 +307,7 @@ async def test_historical_read_sees_earlier_writes_of_its_batch(tmp_path: Path) 
         assert values == [b"old", b"new", b"newest"]
 
 
+@pytest.mark.interpreted
 async def test_replay_resumes_in_the_middle_of_a_flushed_batch(tmp_path: Path) -> None:
     """A historical read writes the backend mid-batch; a crash may leave exactly that on disk."""
     async with running(tmp_path / "member") as member:

@@ -30,6 +30,7 @@ from rusd.storage.engine import Engine
 from rusd.storage.wal import Wal
 from tests.support.crash_injection import run_until_crash
 from tests.support.limits import SMALL_WAL
+from tests.support.mvcc.release import release_backend
 
 
 def member(id_: int, *, learner: bool = False) -> Member:
@@ -77,7 +78,7 @@ class MemberDirectory:
             try:
                 yield recovered
             finally:
-                vars(recovered.applier.keyspace).clear()
+                release_backend(recovered.applier.keyspace)
 
     def append(self, entries: list[Entry], hard_state: HardState | None = None) -> None:
         wal = Wal(self.path / "wal", limits=SMALL_WAL)
@@ -145,6 +146,7 @@ def test_new_member_state_is_the_same_after_repeated_starts(
             }
 
 
+@pytest.mark.interpreted
 def test_bootstrap_completes_after_crash_at_any_step(directory: MemberDirectory) -> None:
     def found() -> None:
         with directory.recovered(INITIAL_MEMBER):
@@ -164,6 +166,7 @@ def test_bootstrap_completes_after_crash_at_any_step(directory: MemberDirectory)
         assert persisted.entries == (put(2),)
 
 
+@pytest.mark.interpreted
 def test_member_joins_after_an_interrupted_bootstrap(directory: MemberDirectory) -> None:
     def found() -> None:
         with directory.recovered(INITIAL_MEMBER):

@@ -22,6 +22,7 @@ from tests.support.inprocess_member import ResponseRecorder, running, until
 
 @pytest.mark.parametrize("method", ["step", "tick", "advance", "ready"])
 @pytest.mark.medium
+@pytest.mark.interpreted
 async def test_raft_core_exception_stops_member(
     tmp_path: Path, method: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -138,6 +139,7 @@ async def test_new_leader_serves_only_after_commit_in_its_term(cluster: InProces
     assert await read is None
 
 
+@pytest.mark.interpreted
 async def test_run_from_callback_does_not_process_ready_during_apply(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -97,6 +97,7 @@ async def test_close_waits_for_submitted_jobs(tmp_path: Path) -> None:
         await until(lambda: len(log.done) == 101, "all callbacks have run")
 
 
+@pytest.mark.interpreted
 async def test_jobs_wait_for_disk_space_and_complete_in_order(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -125,6 +126,7 @@ async def test_jobs_wait_for_disk_space_and_complete_in_order(
     wal.close()
 
 
+@pytest.mark.interpreted
 async def test_close_on_full_disk_reports_failure(tmp_path: Path) -> None:
     async with opened(tmp_path) as log:
         log.wal.sync = cast(Any, sync_on_full_disk)  # type: ignore[method-assign]

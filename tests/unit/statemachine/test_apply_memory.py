@@ -9,6 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from rusd import is_compiled
 from rusd.mvcc.execution import ranges, txn, write_estimate
 from rusd.mvcc.execution.ranges import read_range
 from rusd.mvcc.execution.read_only_txn import read_only_txn
@@ -78,7 +79,8 @@ class StateMachine(KeyspaceHarness):
 
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ranges, "_SORT_BUFFER_BYTES", MEMORY_BYTES // 32)
+    if not is_compiled():  # that build inlines the constant
+        monkeypatch.setattr(ranges, "_SORT_BUFFER_BYTES", MEMORY_BYTES // 32)
     monkeypatch.setattr(rules, "MAX_COPIED_BYTES", MEMORY_BYTES // 32)
 
 
@@ -148,7 +150,13 @@ ENTRIES_WITH_LARGE_RESPONSES: dict[str, list[Any]] = {
 
 
 @pytest.mark.usefixtures("both_paths")
-@pytest.mark.parametrize("name", ENTRIES_WITH_LARGE_RESPONSES)
+@pytest.mark.parametrize(
+    "name",
+    [  # a sort needs the smaller buffer of `small_limits`
+        pytest.param(name, marks=pytest.mark.interpreted if name == "sorted" else ())
+        for name in ENTRIES_WITH_LARGE_RESPONSES
+    ],
+)
 @pytest.mark.medium
 def test_large_response_is_dropped_and_its_write_is_applied(
     member: StateMachine, other: StateMachine, name: str
@@ -182,6 +190,7 @@ def test_unreadable_revision_rejects_its_transaction_on_every_member(
 
 
 @pytest.mark.usefixtures("both_paths")
+@pytest.mark.interpreted
 def test_bug_in_a_read_for_the_response_does_not_undo_the_write(
     member: StateMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -218,6 +227,8 @@ async def test_puts_that_keep_values_take_bounded_memory_and_reach_watchers(
 ) -> None:
     hub = WatchHub(member.keyspace)
     sink = Mock(congested=False)
+    sink.deliver.return_value = None  # compiled code checks the type
+    sink.on_caught_up.return_value = None
     hub.add(Watcher(1, WatchFilter(b"k", b"l"), member.keyspace.revision + 1, sink))
     puts = [PutRequest(key=key, ignore_value=True) for key in KEYS]
     with allocating_at_most(MEMORY_BYTES // 2):
@@ -255,6 +266,7 @@ def test_committed_transaction_beyond_the_work_limit_is_applied(
 
 
 @pytest.mark.parametrize("name", LARGE_READS)
+@pytest.mark.interpreted
 def test_large_read_only_transaction_is_rejected(
     member: StateMachine, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
@@ -263,6 +275,7 @@ def test_large_read_only_transaction_is_rejected(
         member.execute(transaction(*LARGE_READS[name]))
 
 
+@pytest.mark.interpreted
 def test_ranges_of_a_read_only_transaction_see_its_first_step(
     member: StateMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -54,6 +54,7 @@ async def test_author_of_each_revision_is_recorded_while_auth_is_enabled(tmp_pat
             assert authors_since(restarted, first) == expected
 
 
+@pytest.mark.interpreted
 async def test_internal_error_in_recording_author_grants_no_other_permissions(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -377,6 +377,7 @@ def test_wal_syncs_pending_writes_atomically_with_one_fdatasync(
     before.close()
 
 
+@pytest.mark.interpreted
 def test_wal_syncs_large_pending_frame_automatically(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -520,6 +521,7 @@ def test_salvage_finds_the_frame_after_a_corrupt_one(tmp_path: Path, corrupt_byt
     assert (list(found.entries), len(found.errors)) == ([1, 3], 1)
 
 
+@pytest.mark.interpreted
 def test_wal_buffers_again_after_an_automatic_sync(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from rusd import is_compiled
 from rusd.extensions.archive import event_buffer
 from rusd.extensions.archive.event_buffer import EncodedEvents, EventBuffer, StoredEvents
 from rusd.extensions.archive.event_encoding import encode_events
@@ -26,6 +27,8 @@ _LIMITS = limits_with_rules(
 
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    if is_compiled():
+        return  # that build inlines what follows, and is tested with the real sizes
     monkeypatch.setattr(event_buffer, "_FLUSH_THRESHOLD_BYTES", 300)
 
 

@@ -214,6 +214,7 @@ async def test_write_is_recorded_after_its_client_has_cancelled(tmp_path: Path) 
         assert columns(await audited.new_lines(), "user key outcome") == [("root", "k", "ok")]
 
 
+@pytest.mark.interpreted
 async def test_user_is_known_if_its_token_is_valid_only_at_admission(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import HealthCheck, given, note, settings
 from hypothesis import strategies as st
 
+from rusd import is_compiled
 from rusd.mvcc.execution import ranges, txn_executor
 from rusd.mvcc.execution.ranges import read_range
 from rusd.mvcc.store import hashing, historical_view, key_history, key_usage, read_view
@@ -57,13 +58,15 @@ open_harness = partial(KeyspaceHarness, limits=_LIMITS)
 @pytest.fixture(autouse=True)
 def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lowers all step sizes, so that short tests yield often."""
-    monkeypatch.setattr(ranges, "_STREAM_CHUNK_BYTES", 200)
     monkeypatch.setattr(read_view, "_MAX_IN_MEMORY_RANGE_KEYS", 3)
+    monkeypatch.setattr(historical_view, "_ROWS_PER_CHECK", 2)
+    monkeypatch.setattr(historical_view, "_KEYS_PER_PART", 3)
+    if is_compiled():
+        return  # that build inlines what follows, and is tested with the real sizes
+    monkeypatch.setattr(ranges, "_STREAM_CHUNK_BYTES", 200)
     monkeypatch.setattr(key_usage, "_ROWS_PER_CHUNK", 3)
     monkeypatch.setattr(key_usage, "_TOMBSTONE_STRIDE", 1)
     monkeypatch.setattr(ranges, "_KEYS_PER_STEP", 2)
-    monkeypatch.setattr(historical_view, "_ROWS_PER_CHECK", 2)
-    monkeypatch.setattr(historical_view, "_KEYS_PER_PART", 3)
     monkeypatch.setattr(key_history, "_EVENTS_PER_YIELD", 2)
     monkeypatch.setattr("rusd.mvcc.store.rows.LARGE_KV_BYTES", 500)
     monkeypatch.setattr(state_module, "_CACHE_LOOKUP_BATCH_KEYS", 2)
@@ -406,6 +409,7 @@ def test_physical_compaction_step_is_bounded_in_bytes(tmp_path: Path) -> None:
     harness.close()
 
 
+@pytest.mark.interpreted
 def test_range_does_not_cache_stale_values(tmp_path: Path) -> None:
     harness = open_harness(tmp_path)
     keys = [b"a", b"b", b"c"]
@@ -428,6 +432,7 @@ def test_range_does_not_cache_stale_values(tmp_path: Path) -> None:
     harness.close()
 
 
+@pytest.mark.interpreted
 def test_limit_and_count_only_read_no_extra_values(tmp_path: Path) -> None:
     harness = open_harness(tmp_path)
     for number in range(1000):
@@ -461,7 +466,7 @@ def test_large_value_is_stored_once(tmp_path: Path) -> None:
     with closing(open_harness(tmp_path)) as harness:
         for number in range(6):
             harness.execute(
-                PutRequest(key=b"k%d" % number, value=b"v" * (1000 if number % 2 else 100))
+                PutRequest(key=b"k%d" % number, value=b"v" * (2000 if number % 2 else 100))
             )
         harness.keyspace.write()
         sizes = [len(row) for row in scan_values(harness.keyspace.backend.latest, b"", None, 6)]

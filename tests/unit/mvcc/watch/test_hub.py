@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from rusd import is_compiled
 from rusd.maintenance.compactor import Compactor
 from rusd.mvcc.store.encoding import range_end
 from rusd.mvcc.store.limits import KeyspaceLimits
@@ -48,12 +49,14 @@ def open_harness(directory: Path, leases: tuple[int, ...] = (), **limits: Any) -
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lowers all limits, so that short tests reach them."""
+    monkeypatch.setattr("rusd.runtime.steps.STEP_DURATION_S", 0.0)
+    monkeypatch.setattr("rusd.runtime.steps.ITERATION_BUDGET_S", 0.0)
+    if is_compiled():
+        return  # that build inlines what follows, and is tested with the real sizes
     monkeypatch.setattr(watch_events, "_HISTORY_BATCH_BYTES", 500)
     monkeypatch.setattr(watch_events, "_MAX_LOADED_BATCHES", 2)
     monkeypatch.setattr(watch_events, "_MAX_LINEAR_SCAN_CHANGES", 2)
     monkeypatch.setattr(watch_events, "_MAX_FIRST_LINEAR_SCAN_CHANGES", 4)
-    monkeypatch.setattr("rusd.runtime.steps.STEP_DURATION_S", 0.0)
-    monkeypatch.setattr("rusd.runtime.steps.ITERATION_BUDGET_S", 0.0)
 
 
 class RecordingSink:
@@ -368,6 +371,7 @@ async def test_slow_watcher_uses_bounded_memory(tmp_path: Path) -> None:
         assert [len(seen) for seen in quick.received.values()] == [300] * 50
 
 
+@pytest.mark.interpreted
 async def test_event_history_is_loaded_in_bounded_batches(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -485,7 +489,8 @@ async def test_new_watcher_misses_no_event_after_bulk_delete(
     """Either there is no watcher, or the last one is removed while the delete's events are
     loaded.
     """
-    monkeypatch.setattr(watch_events, "_HISTORY_BATCH_BYTES", 1 << 20)
+    if not is_compiled():  # `small_limits` has lowered it
+        monkeypatch.setattr(watch_events, "_HISTORY_BATCH_BYTES", 1 << 20)
 
     with closing(
         open_harness(

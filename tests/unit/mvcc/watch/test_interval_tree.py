@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from rusd import is_compiled
 from rusd.mvcc.watch import interval_tree
 from rusd.mvcc.watch.interval_tree import IntervalTree
 
@@ -23,6 +24,8 @@ ranges = st.one_of(
 @pytest.fixture(autouse=True)
 def small_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Makes nodes tiny, so that short tests build trees of many levels."""
+    if is_compiled():
+        return  # that build inlines what follows, and is tested with the real sizes
     monkeypatch.setattr(interval_tree, "_MAX_NODE_ENTRIES", 3)
     monkeypatch.setattr(interval_tree, "_MAX_DISJOINT_RANGES", 4)
 
