@@ -6,6 +6,7 @@ Simulated code gets clocks, randomness and threads from `rusd/node/environment.p
 import ast
 import re
 from collections.abc import Iterator
+from functools import cache
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 from typing import Final
@@ -60,12 +61,23 @@ NONDETERMINISTIC_NAMES: Final = {
     *("concurrent.futures.ThreadPoolExecutor", "threading.Thread", "threading.Timer"),
 }
 ROOT: Final = Path(rusd.__file__).parent
-MODULES: Final = {
+FILES: Final = {
     ".".join(("rusd", *file.relative_to(ROOT).with_suffix("").parts)).removesuffix(
         ".__init__"
-    ): ast.parse(file.read_text())
+    ): file
     for file in ROOT.rglob("*.py")
 }
+
+
+@cache
+def modules() -> dict[str, ast.Module]:
+    """Parses rusd on first use, because every test process collects this file."""
+    return {name: ast.parse(file.read_text()) for name, file in FILES.items()}
+
+
+@cache
+def nodes_of(tree: ast.AST) -> list[ast.AST]:
+    return list(ast.walk(tree))
 
 
 def imported_modules(node: ast.AST, *, at_start: bool) -> Iterator[str]:
@@ -77,13 +89,15 @@ def imported_modules(node: ast.AST, *, at_start: bool) -> Iterator[str]:
     match node:
         case ast.ImportFrom(module=str(module)):
             names = {f"{module}.{alias.name}" for alias in node.names}
-            yield from names & MODULES.keys() or {module} & MODULES.keys()
+            yield from names & FILES.keys() or {module} & FILES.keys()
         case ast.Import():
-            yield from {alias.name for alias in node.names} & MODULES.keys()
+            yield from {alias.name for alias in node.names} & FILES.keys()
         case ast.FunctionDef() | ast.AsyncFunctionDef() if at_start:
             pass
         case ast.If(test=ast.Name(id="TYPE_CHECKING")) if at_start:
             pass
+        case ast.expr():
+            pass  # it cannot contain an import
         case _:
             for child in ast.iter_child_nodes(node):
                 yield from imported_modules(child, at_start=at_start)
@@ -96,14 +110,14 @@ def package_of(module: str) -> str:
 
 
 def test_every_package_belongs_to_a_layer() -> None:
-    found = {package_of(module) for module in MODULES if module != "rusd"}
+    found = {package_of(module) for module in FILES if module != "rusd"}
     assert found == LAYER_BY_PACKAGE.keys(), "update the list of layers in this file"
 
 
 def test_no_package_imports_from_a_higher_layer() -> None:
     upward = {
         f"{module} uses {name}"
-        for module, tree in MODULES.items()
+        for module, tree in modules().items()
         for name in imported_modules(tree, at_start=False)
         if "rusd" not in (module, name)
         and LAYER_BY_PACKAGE[package_of(name)] < LAYER_BY_PACKAGE[package_of(module)]
@@ -114,7 +128,7 @@ def test_no_package_imports_from_a_higher_layer() -> None:
 def test_core_and_extensions_import_no_other_extension() -> None:
     found = {
         f"{module} uses {name}"
-        for module, tree in MODULES.items()
+        for module, tree in modules().items()
         # A command may import its extension when it runs.
         for name in imported_modules(tree, at_start=module.startswith("rusd.cli"))
         if name.startswith("rusd.extensions.") and name.split(".")[:3] != module.split(".")[:3]
@@ -132,7 +146,7 @@ def importers_of(*names: str) -> set[str]:
     """Returns the modules that import any of the modules `names`."""
     return {
         module
-        for module, tree in MODULES.items()
+        for module, tree in modules().items()
         if set(imported_modules(tree, at_start=False)).intersection(names)
     }
 
@@ -141,8 +155,8 @@ def modules_using(name: str) -> set[str]:
     """Returns the modules that import `name`, or use an attribute of that name."""
     return {
         module
-        for module, tree in MODULES.items()
-        for node in ast.walk(tree)
+        for module, tree in modules().items()
+        for node in nodes_of(tree)
         if (isinstance(node, ast.Attribute) and node.attr == name)
         or (isinstance(node, ast.alias) and node.name == name)
     }
@@ -179,7 +193,7 @@ PACKAGES_WITH_DEFERRED_CYCLES: Final = ("rusd.cli", "rusd.raft", "rusd.wire.http
 def test_modules_have_no_import_cycle(at_start: bool) -> None:
     needed = {
         module: set(imported_modules(tree, at_start=at_start))
-        for module, tree in MODULES.items()
+        for module, tree in modules().items()
         if at_start or not module.startswith(PACKAGES_WITH_DEFERRED_CYCLES)
     }
     try:
@@ -209,7 +223,7 @@ KEY_TABLE_NAMES: Final = {"LATEST_TABLE", "EVENTS_TABLE", "HISTORY_TABLE"}
 def mvcc_internals(tree: ast.AST) -> Iterator[str]:
     """Yields a module's uses of the row layout, the key tables and the key index."""
     yield from MVCC_PRIVATE_MODULES.intersection(imported_modules(tree, at_start=False))
-    for node in ast.walk(tree):
+    for node in nodes_of(tree):
         match node:
             case ast.alias(name=name) if name in KEY_TABLE_NAMES:
                 yield name
@@ -219,10 +233,10 @@ def mvcc_internals(tree: ast.AST) -> Iterator[str]:
 
 
 def test_only_mvcc_knows_the_row_layout_and_the_key_index() -> None:
-    assert MODULES.keys() >= MVCC_PRIVATE_MODULES
+    assert FILES.keys() >= MVCC_PRIVATE_MODULES
     found = {
         (module, name)
-        for module, tree in MODULES.items()
+        for module, tree in modules().items()
         if not module.startswith("rusd.mvcc")
         for name in mvcc_internals(tree)
     }
@@ -249,7 +263,7 @@ def nondeterministic_uses(tree: ast.AST) -> Iterator[str]:
     """
     names: dict[str, str] = {}
     defaults: set[ast.AST | None] = set()
-    for node in ast.walk(tree):
+    for node in nodes_of(tree):
         match node:
             case ast.ImportFrom(module=str(module)):
                 names |= {each.asname or each.name: f"{module}.{each.name}" for each in node.names}
@@ -257,7 +271,7 @@ def nondeterministic_uses(tree: ast.AST) -> Iterator[str]:
                 names |= {each.asname or each.name: each.name for each in node.names}
             case ast.arguments():
                 defaults |= {*node.defaults, *node.kw_defaults}
-    for node in ast.walk(tree):
+    for node in nodes_of(tree):
         match node:
             case _ if node in defaults:
                 pass
@@ -271,7 +285,7 @@ def nondeterministic_uses(tree: ast.AST) -> Iterator[str]:
 def test_simulated_code_gets_clocks_randomness_and_threads_from_its_caller() -> None:
     found = {
         f"{module} uses {name}"
-        for module, tree in MODULES.items()
+        for module, tree in modules().items()
         if module != "rusd.node.environment"
         and module.startswith(tuple(f"rusd.{name}" for name in SIMULATED_PACKAGES))
         for name in nondeterministic_uses(tree)
@@ -281,7 +295,7 @@ def test_simulated_code_gets_clocks_randomness_and_threads_from_its_caller() -> 
 
 def method_calls(tree: ast.AST) -> Iterator[tuple[str, str, ast.Call]]:
     """Yields the receiver's source text, the name and the node of each method call."""
-    for node in ast.walk(tree):
+    for node in nodes_of(tree):
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute):
             yield ast.unparse(node.func.value), node.func.attr, node
 
@@ -289,7 +303,7 @@ def method_calls(tree: ast.AST) -> Iterator[tuple[str, str, ast.Call]]:
 def test_no_module_uses_the_queries_of_pathlib_that_hide_errors() -> None:
     found = {
         f"{module}: {receiver}.{name}"
-        for module, tree in MODULES.items()
+        for module, tree in modules().items()
         for receiver, name, call in method_calls(tree)
         if name == "glob"
         or (name in ("exists", "is_dir", "is_file") and not call.args and not call.keywords)
@@ -300,9 +314,9 @@ def test_no_module_uses_the_queries_of_pathlib_that_hide_errors() -> None:
 def test_only_the_backend_module_reads_rows_through_rocksdict() -> None:
     table = re.compile(r"(.*\.)?_?(backend|tables)\.(state|latest|events|history)")
     found = set()
-    for module, tree in MODULES.items():
+    for module, tree in modules().items():
         aliases = set()
-        for node in ast.walk(tree):
+        for node in nodes_of(tree):
             match node:
                 case ast.arg(annotation=ast.Name(id="Rdict" | "Snapshot")):
                     aliases.add(node.arg)

@@ -53,6 +53,7 @@ def test_consecutive_seeds_have_each_scenario() -> None:
     assert kinds == {TlsFleet, CpuQuota, SlowFlushes, type(None)}
 
 
+@pytest.mark.medium
 def test_every_dimension_varies_by_two_orders_of_magnitude() -> None:
     workloads = [draw_workload(seed, _MEMORY_BYTES) for seed in range(100)]
     for name in RANGES:

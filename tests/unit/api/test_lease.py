@@ -3,6 +3,8 @@
 import asyncio
 from pathlib import Path
 
+import pytest
+
 from rusd.api import errors
 from rusd.api.lease import KeepAliveStream
 from rusd.node.proposer import ProposalLimits
@@ -113,6 +115,7 @@ async def test_congested_keep_alive_stream_responds_to_every_renewal(tmp_path: P
         assert (len(stream.sent), stream.final_statuses) == (20_000, [None])
 
 
+@pytest.mark.medium
 async def test_follower_lists_acknowledged_leases_and_reports_leader_ttl(
     cluster: InProcessCluster,
 ) -> None:

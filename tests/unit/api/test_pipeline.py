@@ -215,6 +215,7 @@ async def test_every_rpc_that_waits_is_treated_alike(tmp_path: Path, event: str)
 
 @pytest.mark.parametrize("max_pause_s", [0, 1000])
 @pytest.mark.parametrize("deleted_user", ["lister", "other"])
+@pytest.mark.medium
 async def test_paused_range_stream_ends_only_if_its_own_user_is_deleted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, deleted_user: str, max_pause_s: float
 ) -> None:

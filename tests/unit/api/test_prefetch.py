@@ -112,6 +112,7 @@ async def test_follower_loads_values_before_it_applies_an_entry(cluster: InProce
 
 
 @pytest.mark.parametrize("key_count", [1, KeyCountRules().max_small_request_keys + 1])
+@pytest.mark.medium
 async def test_follower_that_cannot_start_a_thread_applies_the_same(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch, key_count: int
 ) -> None:

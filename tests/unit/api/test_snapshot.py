@@ -43,6 +43,7 @@ def start_snapshot(backup: SnapshotService, stream: RecordedStream) -> StreamHan
     return handler
 
 
+@pytest.mark.medium
 async def test_snapshot_reports_remaining_bytes_and_ends_with_checksum(tmp_path: Path) -> None:
     """Each message is far below the 4 MiB that gRPC clients accept."""
     async with snapshot_service(tmp_path) as backup:
@@ -62,6 +63,7 @@ async def test_snapshot_reports_remaining_bytes_and_ends_with_checksum(tmp_path:
         assert (left, last.remaining_bytes) == (0, 0)
 
 
+@pytest.mark.medium
 async def test_snapshot_respects_backpressure(tmp_path: Path) -> None:
     """The data sent to it meanwhile is bounded."""
     async with snapshot_service(tmp_path) as backup:

@@ -38,6 +38,7 @@ def download_snapshot(target: str, path: Path, password: str = "hers") -> tuple[
 
 
 @pytest.mark.parametrize("block", [7, 1000, 10_000, 100_000])
+@pytest.mark.medium
 def test_download_verifies_and_saves_snapshot(block: int, tmp_path: Path) -> None:
     """The last 32 bytes are the checksum, wherever the message boundaries fall."""
     path = tmp_path / "backup"

@@ -41,6 +41,7 @@ def test_archive_commands_explain_invalid_arguments(
     assert not [*tmp_path.iterdir()]
 
 
+@pytest.mark.medium
 async def test_archive_delete_rejects_a_live_or_the_last_timeline(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -172,6 +172,7 @@ def test_snapshot_save_prompts_for_a_missing_password(tmp_path: Path) -> None:
     assert result.stdout == "Password: \n"
 
 
+@pytest.mark.medium
 def test_every_command_has_help() -> None:
 
     def walk(command: click.Command, args: list[str]) -> int:

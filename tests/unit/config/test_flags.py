@@ -25,6 +25,7 @@ def test_flag_defaults_match_etcd() -> None:
 
 
 @pytest.mark.parametrize("name", FLAGS)
+@pytest.mark.medium
 def test_each_flag_accepts_its_default(name: str) -> None:
     text = FLAGS[name].default.replace("${name}", "default")
     text = text.replace("${initial-advertise-peer-urls}", "http://localhost:2380")

@@ -69,6 +69,7 @@ def test_to_yaml_returns_none_for_other_values(value: bytes) -> None:
 
 
 @pytest.mark.parametrize("name", ["controllerrevision", "secret"])
+@pytest.mark.medium
 def test_decoder_tolerates_corrupt_bytes(name: str) -> None:
     """Drops each byte in turn, and flips a bit in it."""
     value = (OBJECTS / name).read_bytes()
@@ -86,6 +87,7 @@ def test_decoder_shows_out_of_range_time_as_raw_fields() -> None:
     assert document == {"apiVersion": "v1", "kind": "Pod", "metadata": {"8": {"1": 2**63 - 1}}}
 
 
+@pytest.mark.medium
 def test_decoder_rejects_oversized_objects() -> None:
     """Objects with too many lines or too much nesting would take minutes to format."""
     deep = b"[" * 101 + b"]" * 101

@@ -54,6 +54,7 @@ async def test_alarms_raised_by_an_operator_are_not_cleared(tmp_path: Path, memb
 
 
 @pytest.mark.parametrize("rule", [(), ("--auto-compaction-retention=1h",)])
+@pytest.mark.medium
 async def test_exceeded_space_quota_keeps_its_alarm_and_the_retained_history(
     tmp_path: Path, rule: tuple[str, ...]
 ) -> None:

@@ -86,6 +86,7 @@ async def test_compaction_during_a_defragmentation_triggers_another_one(
 
 
 @pytest.mark.parametrize("ended_by", ["time", "growth", "alarm"])
+@pytest.mark.medium
 async def test_defragmentation_of_a_large_database_waits_for_the_cooldown(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ended_by: str
 ) -> None:

@@ -571,6 +571,7 @@ DECISION_CASES = {
 
 
 @pytest.mark.parametrize("name", DECISION_CASES)
+@pytest.mark.medium
 def test_startup_decision(name: str) -> None:
     row = DECISION_CASES[name]
     action = decide_case(row)

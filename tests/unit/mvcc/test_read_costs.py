@@ -82,6 +82,7 @@ def numbered(prefix: bytes, count: int) -> list[bytes]:
 
 
 @pytest.mark.parametrize("changed", [b"other/", b"list/"])
+@pytest.mark.medium
 def test_pages_at_one_revision_read_each_key_a_few_times(
     store: KeyspaceHarness, reads: list[str], changed: bytes
 ) -> None:
@@ -101,6 +102,7 @@ def test_pages_at_one_revision_read_each_key_a_few_times(
 
 
 @pytest.mark.parametrize("version", [1, 2500, 4999])
+@pytest.mark.medium
 def test_old_get_skips_the_other_versions(
     store: KeyspaceHarness, reads: list[str], version: int
 ) -> None:
@@ -125,6 +127,7 @@ def test_old_range_skips_the_other_versions(store: KeyspaceHarness, reads: list[
 
 
 @pytest.mark.parametrize("generation", [0, 1000, 1999])
+@pytest.mark.medium
 def test_old_get_skips_the_other_deletes(
     store: KeyspaceHarness, reads: list[str], generation: int
 ) -> None:
@@ -186,6 +189,7 @@ def test_old_keys_only_range_reads_no_values(store: KeyspaceHarness, reads: list
     assert "get" not in reads
 
 
+@pytest.mark.medium
 async def test_resumed_watchers_share_the_history(store: KeyspaceHarness, reads: list[str]) -> None:
     last = put_all(store, [*numbered(b"other/", 20_000), b"quiet"])
     hub = WatchHub(store.keyspace)

@@ -14,6 +14,7 @@ from tests.support.inprocess_member import ResponseRecorder, until
 @pytest.mark.parametrize(
     ("rate", "fewest_batches", "most_batches"), [(500, 50, 50), (1000, 100, 100), (20_000, 30, 45)]
 )
+@pytest.mark.medium
 async def test_only_high_request_rates_are_batched(
     tmp_path: Path, rate: int, fewest_batches: int, most_batches: int
 ) -> None:

@@ -58,6 +58,7 @@ class TruncatedMember:
                 await asyncio.wait_for(durable.wait(), WAIT_TIMEOUT_S)
 
 
+@pytest.mark.medium
 async def test_the_log_in_memory_is_bounded_by_entries_and_by_bytes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -118,6 +119,7 @@ async def test_full_disk_releases_retained_entries_without_another_write(tmp_pat
             await until(lambda: wal.first_index > before, "the WAL is truncated")
 
 
+@pytest.mark.medium
 async def test_follower_that_keeps_losing_ground_gets_a_snapshot(tmp_path: Path) -> None:
     async with inprocess_cluster(tmp_path, environment=_ENVIRONMENT) as cluster:
         log = await _lag_behind_memory(cluster)

@@ -66,6 +66,7 @@ async def test_write_stall_pauses_a_large_entry(tmp_path: Path, earlier_steps: i
         assert isinstance(await deletion, rpc.DeleteRangeResponse)
 
 
+@pytest.mark.medium
 async def test_write_stall_pauses_physical_compaction(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         keyspace = member.keyspace

@@ -127,6 +127,7 @@ def test_rpc_request_and_response_round_trip(
 
 
 @given(st.lists(st.tuples(st.integers(0, 255), st.binary(max_size=40))), st.data())
+@pytest.mark.medium
 def test_frame_reader_handles_any_chunking(
     frames: list[tuple[int, bytes]], data: st.DataObject
 ) -> None:

@@ -718,6 +718,7 @@ async def test_process_pause_does_not_trigger_read_timeout() -> None:
 # Load
 
 
+@pytest.mark.medium
 async def test_heartbeats_overtake_large_append_on_slow_link() -> None:
     async with (
         proxied_pair(PeerLimits(), bytes_per_s=8 << 20) as (one, two, _),

@@ -6,7 +6,7 @@ from typing import Final
 
 import pytest
 
-from tests.unit.test_imports import MODULES, imported_modules
+from tests.unit.test_imports import imported_modules, modules
 
 LOADED_BY_FLAGS: Final = (
     "rusd.auth.jwt_tokens",
@@ -30,8 +30,8 @@ def test_member_imports_no_unlisted_module_after_startup() -> None:
     loaded = set(subprocess.check_output([sys.executable, "-c", program], text=True).split())
     late = {
         name
-        for module in loaded & MODULES.keys()
-        for name in imported_modules(MODULES[module], at_start=False)
+        for module in loaded & modules().keys()
+        for name in imported_modules(modules()[module], at_start=False)
         if name not in loaded and not name.startswith(LOADED_BY_FLAGS + VERSION_GUARDED)
     }
     assert late == set(), "import it at the top of its module"

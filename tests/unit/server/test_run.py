@@ -128,6 +128,7 @@ def test_server_that_cannot_listen_leaves_nothing_open(
         assert [path for path in open_files(tmp_path) if "/keyspace" not in path] == []
 
 
+@pytest.mark.medium
 def test_restart_reopens_a_database_that_reads_were_waiting_for(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

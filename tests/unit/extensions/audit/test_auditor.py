@@ -169,6 +169,7 @@ async def test_prefix_filter_keeps_overlapping_ranges_and_denials(tmp_path: Path
 
 
 @pytest.mark.parametrize("count", [1, KeyCountRules().max_small_request_keys + 1])
+@pytest.mark.medium
 async def test_keys_deleted_with_a_lease_are_recorded(tmp_path: Path, count: int) -> None:
     keys = sorted(b"m/%d" % number for number in range(count))
     flags = "--audit-log-prefixes=m/", f"--max-txn-ops={count + 1}"

@@ -126,6 +126,7 @@ async def test_diff_can_start_before_first_write(tmp_path: Path) -> None:
         assert isinstance(await member.request(pb.DiffRequest(before=early)), Status)
 
 
+@pytest.mark.medium
 async def test_search_paginates_and_ignores_case(tmp_path: Path) -> None:
     """Search ignores case, and `next_key` resumes it."""
     async with running(tmp_path) as member:

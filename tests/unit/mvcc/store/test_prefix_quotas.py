@@ -130,6 +130,7 @@ async def test_list_shows_the_fullest_children(tmp_path: Path) -> None:
     [delete_prefix(b"a/"), rpc.LeaseRevokeRequest(ID=7), txn(put(b"b"), delete_prefix(b"a/"))],
     ids=["range", "lease", "txn"],
 )
+@pytest.mark.medium
 async def test_bulk_delete_frees_exactly_the_counted_keys(tmp_path: Path, delete: Any) -> None:
     async with running(tmp_path) as member:
         await accept(member, rpc.LeaseGrantRequest(ID=7, TTL=60))

@@ -84,6 +84,7 @@ RANGE_COUNT = 3000
         pytest.param(lambda n: (b"b%04d" % n, b"b%04d~" % n), id="disjoint"),
     ],
 )
+@pytest.mark.medium
 def test_interval_tree_needs_few_comparisons_for_thousands_of_ranges(
     monkeypatch: pytest.MonkeyPatch, make: Callable[[int], Range]
 ) -> None:

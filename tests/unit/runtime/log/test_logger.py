@@ -121,6 +121,7 @@ _values = st.recursive(
 
 
 @given(st.text(), st.dictionaries(st.text(max_size=5), _values, max_size=5))
+@pytest.mark.medium
 def test_every_event_is_one_valid_json_line(
     tmp_path_factory: pytest.TempPathFactory, msg: str, fields: dict[str, object]
 ) -> None:

@@ -126,6 +126,7 @@ def test_line_larger_than_the_pipe_buffer_arrives_whole(
 
 @pytest.mark.parametrize("reopened", [True, False])
 @pytest.mark.parametrize("make", [os.pipe, _socket_pair])
+@pytest.mark.medium
 def test_stalled_reader_loses_lines_but_never_blocks_the_logger(
     make: Callable[[], tuple[int, int]], reopened: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

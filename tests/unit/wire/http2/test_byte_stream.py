@@ -6,6 +6,7 @@ import asyncio
 import random
 from itertools import pairwise
 
+import pytest
 from hpack import Encoder
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -76,6 +77,7 @@ def random_session(rng: random.Random) -> bytes:
 
 @settings(max_examples=60, deadline=None)
 @given(seed=st.integers(0, 2**32), data=st.data())
+@pytest.mark.medium
 def test_responses_do_not_depend_on_chunk_boundaries(seed: int, data: st.DataObject) -> None:
     stream = random_session(random.Random(seed))
     cuts = data.draw(st.lists(st.integers(0, len(stream)), max_size=20)) if seed % 3 else None
@@ -103,6 +105,7 @@ def test_responses_do_not_depend_on_chunk_boundaries(seed: int, data: st.DataObj
 
 @settings(max_examples=150, deadline=None)
 @given(seed=st.integers(0, 2**32), flips=st.integers(1, 6), cut=st.booleans())
+@pytest.mark.medium
 def test_corrupt_input_causes_no_internal_error_or_leak(seed: int, flips: int, cut: bool) -> None:
     rng = random.Random(seed)
     stream = bytearray(random_session(rng))

@@ -368,6 +368,7 @@ def test_malformed_timeout_fails_call(client: RawClient) -> None:
     assert response.headers["grpc-status"] == "13"
 
 
+@pytest.mark.medium
 def test_in_flight_data_for_rejected_streams_is_ignored(client: RawClient) -> None:
     """This happens when thousands of watches are reopened while the member has no leader."""
     ids = [client.new_stream_id() for _ in range(3000)]

@@ -75,6 +75,7 @@ async def test_abandoned_calls_count_until_service_responds() -> None:
 
 
 @pytest.mark.parametrize("provoked", [False, True])
+@pytest.mark.medium
 def test_mass_stream_reset_keeps_connection_open(strict: RunningServer, provoked: bool) -> None:
     """Thousands of watches may close or expire together. As with etcd, the connection and its other
     streams survive.
@@ -133,6 +134,7 @@ def test_continuation_flood_closes_connection(strict: RunningServer, flood: byte
         assert client.goaway() == (CALM, "header block too long")
 
 
+@pytest.mark.medium
 def test_oversized_header_list_gets_431_and_keeps_hpack_in_sync(
     strict: RunningServer,
 ) -> None:
@@ -204,6 +206,7 @@ def test_pings_at_allowed_rate_are_accepted_during_call() -> None:
         client.assert_echo_works()
 
 
+@pytest.mark.medium
 def test_uploads_within_the_granted_windows_are_all_served() -> None:
     """Their beginnings fill half of the budget. A larger flood is in `test_memory_budget.py`."""
     limits = ServerLimits(max_total_buffered_bytes=40 << 20, keepalive_min_time=0)

@@ -50,6 +50,7 @@ def test_grpcio_gzip_request_is_decompressed(shared_server: RunningServer) -> No
         assert unary(channel, "Echo")(b"q" * 100_000, timeout=TIMEOUT_S) == b"q" * 100_000
 
 
+@pytest.mark.medium
 def test_grpcio_runs_thousand_concurrent_calls(
     shared_server: RunningServer, channel: grpc.Channel
 ) -> None:

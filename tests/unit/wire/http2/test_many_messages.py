@@ -52,6 +52,7 @@ def counting_clock(monkeypatch: pytest.MonkeyPatch) -> Callable[[], float]:
 
 
 @pytest.mark.parametrize("together", [True, False])
+@pytest.mark.medium
 async def test_message_burst_yields_to_other_connections_without_loss(
     counting_clock: Callable[[], float], together: bool
 ) -> None:

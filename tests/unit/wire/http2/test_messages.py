@@ -24,6 +24,7 @@ def feed_and_read(reader: MessageReader, data: bytes) -> Iterator[bytes]:
 
 
 @given(st.lists(st.binary(max_size=50), max_size=8), st.data())
+@pytest.mark.medium
 def test_reader_reassembles_messages_from_any_chunking(
     messages: list[bytes], data: st.DataObject
 ) -> None:
@@ -72,6 +73,7 @@ def test_decompress_rejects_too_many_gzip_members() -> None:
     assert refused.value.status.code == Code.RESOURCE_EXHAUSTED
 
 
+@pytest.mark.medium
 def test_decompress_rejects_zip_bomb_in_bounded_memory() -> None:
     bomb = gzip.compress(bytes(100_000_000))
     tracemalloc.start()

@@ -1,5 +1,6 @@
 """Flow control primitives: receive windows, send queues and the budget for large messages."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -18,6 +19,7 @@ def test_receive_window_returns_only_consumed_bytes(sizes: list[int]) -> None:
 
 
 @given(st.lists(st.binary(max_size=30), max_size=10), st.data())
+@pytest.mark.medium
 def test_send_queue_preserves_byte_order(pieces: list[bytes], data: st.DataObject) -> None:
     queue = SendQueue()
     queue.push(pieces, sum(map(len, pieces)))
