@@ -173,7 +173,7 @@ class AdmissionInterceptor:
         """Admits a new stream to its service, or rejects it. A stream that must wait for a leader,
         or for this member to catch up with its auth token, is held and checked again later.
         """
-        # Guard: test_member_with_an_old_copy_of_its_disk_serves_no_clients
+        # Guard: test_member_with_an_old_copy_of_its_disk_serves_no_clients, test_stream_opened_during_election_waits_for_new_leader
         if self._replica.divergence is not None and method.path not in _DIVERGED_MEMBER_METHODS:
             return _reject(stream, errors.DIVERGED)
         if self._requires_auth and self._must_wait_for_auth(method.path):

@@ -369,7 +369,7 @@ class AsyncLock:
         if held.is_released:
             return
         if caller is not held.owner:
-            # Guard (_callers -> False): test_only_the_owner_releases_a_lock_that_was_not_handed_over
+            # Guard (False): test_only_the_owner_releases_a_lock_that_was_not_handed_over, test_previous_holder_does_not_release_the_next
             if held.is_block or self._is_contested or caller in self._callers:
                 raise RuntimeError("cannot release a lock that another thread or task holds")
             self._dispossessed.add(held.owner)

@@ -190,6 +190,7 @@ class ConnectionPool:
 
     def _close_if_unused(self, connection: MemberConnection) -> None:
         with self._lock:
+            # Guard (open_calls -> False): test_slow_write_succeeds_after_the_client_has_moved_on
             if connection.open_calls or connection is self.current:
                 return
             if connection not in self._connections:
@@ -201,7 +202,6 @@ class ConnectionPool:
         """Returns the time from which a better connection than the current one is needed."""
         current = self.current
         options = self._options
-        # Guard (has_leader) -> True): test_read_fails_over_from_a_frozen_member
         if current is None or current.is_slow or not current.has_leader:
             return -inf
         timeout = options.keepalive_timeout
@@ -210,6 +210,7 @@ class ConnectionPool:
         return max(current.probed_at, current.checked_at) + current.round_trip_s + timeout
 
     def _needs_replacement(self) -> bool:
+        # Guard (False): test_read_fails_over_from_a_frozen_member
         return monotonic() >= self._replacement_due_at()
 
     async def _monitor(self) -> None:
@@ -359,7 +360,6 @@ class ConnectionPool:
             self.current = connection
             self._next_index = index + 1
         if previous is not None:
-            # Guard: test_slow_write_succeeds_after_the_client_has_moved_on
             self._close_if_unused(previous)
             reason = NO_RESPONSE if previous.has_leader else errors.NO_LEADER
             self._report_failure(previous.endpoint, reason)

@@ -446,7 +446,7 @@ class WatchMultiplexer:
             # In etcd, a watcher's confirmation can overtake an earlier progress response, which
             # says nothing about that watcher. Such a response has no newer revision than it.
             if (
-                # Guard (True): test_progress_from_before_a_watch_does_not_skip_its_events
+                # Guard (False): test_progress_from_before_a_watch_does_not_skip_its_events
                 watcher.follows_progress_request
                 and response.header.revision <= watcher.created_at_revision
             ):

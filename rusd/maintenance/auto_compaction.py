@@ -77,7 +77,7 @@ class PeriodicPolicy:
         return target
 
     def max_compactable_revision(self, now: float, _revision: int) -> int:
-        # Guard: test_exceeded_space_quota_keeps_its_alarm_and_the_retained_history
+        # Guard: test_exceeded_space_quota_keeps_its_alarm_and_the_retained_history, test_periodic_policy_releases_only_revisions_older_than_its_period
         older = [revision for at, revision in self._revision_samples if at <= now - self._period_s]
         return older[-1] if older else 0
 

@@ -181,14 +181,14 @@ class SpaceQuotaRecovery:
             self._clear_next_alarm()
 
     def _clear_next_alarm(self) -> None:
-        # Guard: test_alarms_raised_by_an_operator_are_not_cleared
+        # Guard: test_alarms_raised_by_an_operator_are_not_cleared, test_alarm_is_cleared_after_a_restart_with_a_larger_quota, test_alarm_of_an_absent_member_is_cleared_despite_other_alarms
         if self._quota.has_raised_alarm and self._has_own_alarm():
             self._clear_alarm(self._replica.id, "the database is below its quota again")
             return
         for member, alarm in self._alarms.active():
             # Guard (TIMEOUT_S -> 0): test_alarm_of_another_member_is_cleared_only_by_the_leader_after_a_long_absence
             is_down = self._raft_transport.is_unreachable_for(member, _MEMBER_DOWN_TIMEOUT_S)
-            # Guard: test_alarm_of_another_member_is_cleared_only_by_the_leader_after_a_long_absence
+            # Guard: test_alarm_of_another_member_is_cleared_only_by_the_leader_after_a_long_absence, test_alarm_of_an_absent_member_is_cleared_despite_other_alarms
             if alarm == NOSPACE and is_down and self._replica.is_ready_leader:
                 self._clear_alarm(member, "that member is down, and the leader is below its quota")
                 return

@@ -66,7 +66,7 @@ class SummaryChecker:
         self._peers = peers
         self._engine = engine
         self._threads = threads
-        # Guard: maintenance/test_summary_check.py
+        # Guard (FILE) -> 0): maintenance/test_summary_check.py
         self._is_copy = exists(engine.path / UNCONFIRMED_FILE)
         self._data_dir = data_dir
         self._log = log

@@ -211,6 +211,7 @@ def _decide_with_intact_data(
         for reply in running
     ]
     if (
+        # Guard (False): membership/test_decision.py
         is_other
         # Guard: membership/test_decision.py
         and all(is_other)

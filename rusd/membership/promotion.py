@@ -97,7 +97,7 @@ class LearnerPromoter:
         if not self._replica.is_ready_leader:
             return
         for member, alarm in self._alarms.active():
-            # Guard: test_alarms_raised_by_an_operator_are_not_cleared
+            # Guard: test_alarms_raised_by_an_operator_are_not_cleared, test_alarms_of_a_removed_member_are_cleared
             if member in self._membership.removed:
                 self._proposer.clear_alarm(alarm, member)
         if self._promotion_task is None or self._promotion_task.done():

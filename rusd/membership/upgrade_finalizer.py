@@ -131,7 +131,7 @@ class UpgradeFinalizer:
             self._countdown_started_at = None
         elif self._countdown_started_at is None:
             self._countdown_started_at = self._loop.time()
-        # Guard: test_upgrade_is_not_finalized_automatically_when_disabled_or_before_the_delay
+        # Guard: test_upgrade_is_not_finalized_automatically_when_disabled_or_before_the_delay, test_automatic_finalization_is_retried_but_never_runs_twice_at_once
         elif self.remaining_s == 0 and (self._finalize_task is None or self._finalize_task.done()):
             self._finalize_task = self._loop.create_task(self._try_finalize())
 
@@ -149,7 +149,7 @@ class UpgradeFinalizer:
         unreachable.
         """
         peer_levels = [
-            # Guard: test_upgrade_is_not_finalized_while_a_member_is_down
+            # Guard (except 0 -> False): test_upgrade_is_not_finalized_while_a_member_is_down
             self._peers.supported_level(member) or 0
             for member in self._other_member_ids()
         ]

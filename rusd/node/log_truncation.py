@@ -131,6 +131,7 @@ class LogTruncator:
         raw = self._replica.raw
         was_retaining = bool(self._least_lag_bytes)
         followers = self._lagging_followers()
+        # Guard (False): test_follower_catches_up_from_the_wal_which_is_then_truncated
         needed = [each.index for each in followers if not each.reason_to_give_up]
         # Guard: test_follower_catches_up_from_the_wal_which_is_then_truncated
         raw.release(min(needed, default=raw.applied))
@@ -197,7 +198,7 @@ class LogTruncator:
 
     def _truncate_wal(self) -> None:
         """Deletes the WAL segments that neither a restart nor a follower needs."""
-        # Guard: test_truncation_keeps_the_entries_applied_during_a_flush, test_wal_keeps_entries_retained_in_memory
+        # Guard (except + 1 -> self._flushed_index): test_truncation_keeps_the_entries_applied_during_a_flush, test_wal_keeps_entries_retained_in_memory
         kept = min(self._flushed_index + 1, self._replica.raw.first_retained_index)
         self._replica.submit_wal_job(
             lambda wal: wal.drop_before(kept),

@@ -566,7 +566,7 @@ class Replica:
             # crash in between leaves the old log, whose last entries may never have been committed.
             if hard_state is not None:
                 wal.sync()  # an earlier job may have raised the commit index
-                # Guard: test_member_survives_the_faults_of_past_bugs[commit-before-snapshot]
+                # Guard (_replace()): test_member_survives_the_faults_of_past_bugs[commit-before-snapshot]
                 wal.write((), hard_state._replace(commit=wal.hard_state.commit))
             staged.install(wal)
             wal.write(entries, hard_state)

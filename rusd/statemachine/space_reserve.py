@@ -96,7 +96,7 @@ class SpaceReserve:
     def release_compacted(self) -> None:
         """Refunds the history that is compacted now. Call it after each compaction."""
         keyspace = self._keyspace
-        # Guard: test_compaction_refunds_only_compacted_history
+        # Guard: test_compaction_refunds_only_compacted_history, test_compaction_writes_no_state_for_an_unused_reserve
         if not self._shares or keyspace.compacted_revision < self._boundary:
             return
         is_all_compacted = keyspace.compacted_revision == keyspace.revision

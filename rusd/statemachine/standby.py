@@ -283,7 +283,7 @@ class StandbyState:
             # Guard: test_planned_promotion_is_refused_under_an_alarm
             if is_planned and self._alarms.active():
                 return False  # neither side would accept writes
-            # Guard: test_passwords_and_permissions_are_merged_by_revision
+            # Guard: test_passwords_and_permissions_are_merged_by_revision, test_forced_promotion_does_not_wait_for_passwords
             if is_planned and old.outdated_passwords_revision:
                 return False
             # Guard: test_incomplete_copy_can_be_neither_followed_nor_promoted
@@ -414,7 +414,7 @@ class StandbyState:
             self._set_lease(lease, leases.ttls[lease])
         for lease in leases.removed:
             # Only the source's events delete keys.
-            # Guard: test_standby_never_deletes_a_leases_keys_by_itself
+            # Guard: test_standby_never_deletes_a_leases_keys_by_itself, test_standby_removes_a_lease_without_keys_and_ignores_an_unknown_one
             if lease in self._lessor and not self._lessor.get(lease).keys:
                 self._lessor.revoke(lease)
                 self._store_lease(lease)

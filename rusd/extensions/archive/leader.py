@@ -344,7 +344,7 @@ class ArchiveSession:
                 and hashes.get(newest.header.sequence, newest.header_hash) != newest.header_hash
             ):
                 raise ConflictError(f"another process has written to {self._timeline.name}")
-            # Guard: test_lost_tail_is_reported_while_no_later_segment_shows_the_gap
+            # Guard (except not result.failure -> True): test_lost_tail_is_reported_while_no_later_segment_shows_the_gap
             if result.last_sequence < own and not result.failure:
                 missing = f"segment {result.last_sequence + 1} and later ones are missing"
                 result = ChainCheckResult(result.last_sequence, result.base, newest, missing)

@@ -38,12 +38,12 @@ def expired_objects(
     data.
     """
     for base in reversed(bases):
-        # Guard: test_retention_deletes_no_history, test_base_backup_with_an_old_label_is_not_old_by_the_stores_clock
+        # Guard: test_retention_deletes_no_history, test_base_backup_with_an_old_label_is_not_old_by_the_stores_clock, test_base_backup_is_not_old_because_the_stores_clock_was_behind
         if max(base.manifest.base.latest_time / 1000, base.manifest_object.info.modified) <= cutoff:
             kept = base.manifest_object
             # Guard: test_retention_keeps_everything_that_the_recovery_window_needs
             expired = [each.info.name for each in listing.objects if each.last < kept.first]
-            # Guard: test_corrupt_base_backup_does_not_replace_an_older_one
+            # Guard (except not expired -> False): test_corrupt_base_backup_does_not_replace_an_older_one
             if not expired or is_intact(base):
                 return expired
     return []

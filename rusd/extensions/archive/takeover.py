@@ -126,7 +126,7 @@ async def take_over_archive(
     reason = new_timeline_reason(context, timeline, settings)
     if not reason and not end.is_intact:
         reason = "the timeline's last segment is missing, corrupt or forged"
-    # Guard: test_rolled_back_member_starts_a_new_timeline
+    # Guard (except not reason -> True): test_rolled_back_member_starts_a_new_timeline, test_restarted_member_continues_a_timeline_without_objects
     elif not reason and end.last_valid_segment is not None and not is_own:
         reason = "the timeline has another history: a member was rolled back or cloned"
     if reason or end.last_valid_segment is None:

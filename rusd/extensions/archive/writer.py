@@ -270,7 +270,7 @@ class SegmentWriter:
             raise
         assert self._last_upload is not None
         self._last_upload.up_to_date_at = up_to_date_at
-        # Guard: test_wrong_clock_changes_neither_the_order_nor_other_times
+        # Guard: test_wrong_clock_changes_neither_the_order_nor_other_times, test_base_backup_is_labeled_no_earlier_than_its_changes
         return SegmentCut(self._last_upload, max(offsets.upper_ms(now), floor + 1), digest)
 
     def _position(self) -> pb.Position:

@@ -385,7 +385,7 @@ def check_prefix_quotas(keyspace: Keyspace, branch: TxnBranch) -> Steps[None]:
     last = b""
     for request in sorted(deletes, key=operator.attrgetter("key")):
         for number, key in enumerate(keys_in(keyspace.state, request), 1):
-            # Guard: test_quota_rejects_every_form_of_write_atomically
+            # Guard: test_quota_rejects_every_form_of_write_atomically, test_key_that_is_shrunk_and_then_deleted_is_not_freed_twice
             if key > last and key not in sizes:
                 quotas.predict(changes, key, 0)
                 last = key

@@ -328,7 +328,7 @@ class KeyspaceState:
                 self._cache_kv(key, encoded_kv)
 
     def _cache_kv(self, key: bytes, encoded_kv: bytes) -> None:
-        # Guard: test_compare_of_values_does_not_keep_them
+        # Guard (except changed_keys -> True; full() -> True): test_compare_of_values_does_not_keep_them
         if self.pending.changed_keys and self._is_young_cache_full():
             return  # it cannot rotate now, and a transaction may read any number of values
         self.young_cache[key] = encoded_kv

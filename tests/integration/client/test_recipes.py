@@ -95,8 +95,13 @@ def test_validity_counts_from_when_the_renewal_was_sent(
     assert held.remaining == pytest.approx(LONG_TTL * 0.7)
 
 
+@pytest.mark.parametrize("is_loss_noticed", [True, False])
 def test_late_renewal_does_not_revive_a_lost_session(
-    connect: ClientFactory, proxies: tuple[FaultProxy, FaultProxy], clock: ManualSessionClock
+    connect: ClientFactory,
+    proxies: tuple[FaultProxy, FaultProxy],
+    clock: ManualSessionClock,
+    *,
+    is_loss_noticed: bool,
 ) -> None:
     proxy, _ = proxies
     held = connect(proxy.endpoint).session(LONG_TTL)
@@ -106,8 +111,11 @@ def test_late_renewal_does_not_revive_a_lost_session(
     with patch.object(core, "_mark_lost"), patch.object(core, "_lock") as renewal_lock:
         # A mock creates this on first use, and two threads could each create their own.
         has_responded = renewal_lock.__exit__
-        clock.now = LONG_TTL * 0.95
-        assert not held.is_valid
+        if is_loss_noticed:
+            clock.now = LONG_TTL * 0.95
+            assert not held.is_valid
+        else:  # the session expires just as the response is handled
+            renewal_lock.__enter__.side_effect = lambda: setattr(clock, "now", LONG_TTL * 0.95)
         proxy.restore()
         wait_for(lambda: has_responded.called, WAIT_S, "the response")
         assert not held.is_valid

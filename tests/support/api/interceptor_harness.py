@@ -25,6 +25,7 @@ AUTHENTICATE = "/etcdserverpb.Auth/Authenticate"
 UNLISTED_METHOD = "/etcdserverpb.Later/NotInTheTable"
 WATCH = "/etcdserverpb.Watch/Watch"
 SNAPSHOT = "/etcdserverpb.Maintenance/Snapshot"
+HEALTH_WATCH = "/grpc.health.v1.Health/Watch"
 
 NO_METADATA: Final[dict[bytes, bytes]] = {}
 """The metadata of a call without a token that does not require a leader."""
@@ -62,7 +63,7 @@ class InterceptorHarness:
             ELECTION_TIMEOUT_S,
         )
         streams = self.interceptor.intercept_streams(
-            [StreamMethod(path, self._open) for path in (WATCH, SNAPSHOT)]
+            [StreamMethod(path, self._open) for path in (WATCH, SNAPSHOT, HEALTH_WATCH)]
         )
         self.streams = {each.path: cast(StreamMethod, each) for each in streams}
 

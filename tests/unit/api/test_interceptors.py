@@ -120,6 +120,9 @@ async def test_stream_opened_during_election_waits_for_new_leader(
     left.closed()
     for _ in range(4000):
         floods.message(b"")
+    bulky, uploads = harness.open(WATCH, REQUIRE_LEADER)
+    uploads.message(bytes(20_000))
+    assert bulky.final_statuses == [errors.NO_LEADER]
     assert (waits.final_statuses, greedy.final_statuses, harness.opened_handlers) == (
         [],
         [errors.NO_LEADER],

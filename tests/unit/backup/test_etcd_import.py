@@ -290,6 +290,22 @@ async def test_emptied_copy_of_etcds_data_is_not_taken_for_an_interrupted_conver
     assert file_contents(data) == before
 
 
+@pytest.mark.parametrize("keeps_etcd_copy", [True, False])
+def test_finished_conversion_is_not_overwritten_although_its_wal_has_no_entries(
+    etcdutl_data_dir: Path, *, keeps_etcd_copy: bool
+) -> None:
+    data = etcdutl_data_dir
+    member = data / "member"
+    convert_etcd_data_dir(data, "", SILENT_LOGGER)
+    shutil.copytree(member / "snap.etcd", member / "snap")
+    if not keeps_etcd_copy:
+        shutil.rmtree(member / "snap.etcd")
+    before = file_contents(data)
+    with pytest.raises(OSError, match="has both etcd's"):
+        convert_etcd_data_dir(data, "", SILENT_LOGGER)
+    assert file_contents(data) == before
+
+
 async def test_conversion_does_not_inherit_the_corruption_of_an_undone_one(
     etcdutl_data_dir: Path,
 ) -> None:

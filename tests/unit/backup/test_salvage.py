@@ -299,6 +299,20 @@ def test_salvage_applies_no_entry_that_depends_on_a_lost_value(source: SalvageSo
     assert _keys_reported_lost(report, {overwritten: None, b"wrong": None}) == {b"wrong"}
 
 
+def test_salvage_applies_no_entry_if_keys_may_be_lost_together_with_the_totals(
+    source: SalvageSource,
+) -> None:
+    gc.collect()  # the keyspace that wrote the data still holds its lock
+    with closing(Engine(source.data / "member")) as engine:
+        engine.tables.state.delete(b"totals")
+    for table in LATEST_TABLE, EVENTS_TABLE:
+        list(_sst_paths(source, table))[-1].unlink()
+    source.append_to_wal(_put(b"new", b"1"))
+    report, items = source.salvage()
+    assert any("may depend on lost keys" in line for line in report.losses)
+    assert b"new" not in items
+
+
 def test_salvage_applies_uncommitted_entries_only_on_request(source: SalvageSource) -> None:
     source.append_to_wal(_put(b"a", b"1"), _put(b"b", b"2"), uncommitted=1)
     report, items = source.salvage()

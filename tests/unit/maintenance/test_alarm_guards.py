@@ -53,6 +53,12 @@ async def test_alarms_raised_by_an_operator_are_not_cleared(tmp_path: Path, memb
         assert await alarms_after_polls(member) == {(member_id, NOSPACE), (member_id, CORRUPT)}
 
 
+async def test_no_space_must_be_freed_for_an_alarm_below_the_quota(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        await activate_alarm(member, MEMBER_ID, NOSPACE)
+        assert member.jobs.space_quota_monitor.excess_bytes() == 0
+
+
 @pytest.mark.parametrize("rule", [(), ("--auto-compaction-retention=1h",)])
 @pytest.mark.medium
 async def test_exceeded_space_quota_keeps_its_alarm_and_the_retained_history(
@@ -112,3 +118,14 @@ async def test_alarm_of_another_member_is_cleared_only_by_the_leader_after_a_lon
 
         await until(lambda: NOSPACE not in leader.applier.alarms, "the NOSPACE alarm is cleared")
         assert await alarms_after_polls(leader) == {(3, CORRUPT)}
+
+
+async def test_alarm_of_an_absent_member_is_cleared_despite_other_alarms(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running(tmp_path) as member:
+        member.jobs.space_quota_monitor.has_raised_alarm = True  # one that is already cleared
+        monkeypatch.setattr(member.consensus.raft_transport, "is_unreachable_for", lambda *_: True)
+        await activate_alarm(member, 5, CORRUPT)
+        await activate_alarm(member, 7, NOSPACE)
+        await until(lambda: member.alarms.active() == [(5, CORRUPT)], "NOSPACE is cleared")

@@ -47,6 +47,13 @@ def test_periodic_policy_compacts_hourly_with_a_long_period() -> None:
         assert now - 10 * HOUR_S - 360 <= target - 1 <= now - 10 * HOUR_S
 
 
+def test_periodic_policy_releases_only_revisions_older_than_its_period() -> None:
+    policy = PeriodicPolicy(600, 0.0)
+    policy.due_revision(0, 5)
+    policy.due_revision(60, 9)
+    assert [policy.max_compactable_revision(now, 20) for now in (599, 600, 660)] == [0, 5, 9]
+
+
 def test_periodic_policy_samples_ten_times_per_period_or_hour() -> None:
     assert PeriodicPolicy(600, 0.0).interval == 60
     assert PeriodicPolicy(72 * HOUR_S, 0.0).interval == 360

@@ -145,6 +145,24 @@ async def test_outage_without_writes_is_known_only_after_catching_up(
     assert harness.times.revision_at(1005) == 2
 
 
+def test_gap_within_the_resolution_is_known(opened: KeyspaceHarness, tmp_path: Path) -> None:
+    harness = TimeIndexHarness(opened, tmp_path / "times")
+    harness.run_one_second(1)
+    harness.run_one_second(1, elapsed_s=2)
+    assert harness.times.revision_at(1002) == 2
+
+
+def test_second_in_which_the_clock_was_set_is_unknown(
+    opened: KeyspaceHarness, tmp_path: Path
+) -> None:
+    harness = TimeIndexHarness(opened, tmp_path / "times")
+    harness.clock_error_s = 100.5
+    for _ in range(3):
+        harness.run_one_second(1)
+    with pytest.raises(UnknownTimeError, match="when its clock was set"):
+        harness.times.revision_at(1101)
+
+
 @pytest.mark.medium
 async def test_partitioned_member_does_not_vouch_for_its_revision(tmp_path: Path) -> None:
     async with inprocess_cluster(tmp_path) as cluster:

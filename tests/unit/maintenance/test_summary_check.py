@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 from unittest.mock import patch
 
@@ -75,6 +76,16 @@ async def test_difference_without_an_agreeing_quorum_is_only_reported(
         assert await stopped_after_comparing(cluster) == []
         assert "keys 0 there and 1 here" in next(cluster[1].jobs.summary_checker.findings()).message
         await cluster[1].write(b"still writable")
+
+
+async def test_half_of_the_voters_stop_no_member(tmp_path: Path) -> None:
+    async with cluster_with_a_key(tmp_path) as cluster:
+        cluster[1].consensus.membership_changer._strict_reconfig_check = False
+        await cluster[1].consensus.membership_changer.add(["http://127.0.0.1:1"], False)
+        await cluster.wait_until_synced()
+        DIVERGENCES["keys"](cluster[2])
+        assert await stopped_after_comparing(cluster) == []
+        assert list(cluster[1].jobs.summary_checker.mismatches) == [2]
 
 
 @pytest.mark.parametrize("has_diverged", [False, True])
@@ -154,6 +165,9 @@ async def test_no_snapshot_is_exchanged_until_the_differing_voter_stops(tmp_path
         )
         sides = cluster[1].consensus.snapshot_sender, cluster[2].consensus.snapshot_receiver
         assert all(each.is_wanted(offer) for each in sides)
+        assert not sides[1].is_wanted(replace(offer, term=term - 1)), "its sender is deposed"
+        with patch.object(cluster[1].applier.membership, "removed", {1}):
+            assert sides[0].is_wanted(offer), "a removal alone is no dispute"
         cluster.isolate(3)
         await cluster[1].write(b"missed")
         assert await cluster[2].read() is None

@@ -277,6 +277,8 @@ def test_resolution_forces_a_new_cluster_only_without_a_quorum() -> None:
     majority = plan_resolution(view_of_m3(conflicting_peer(1), compatible_peer(2)))
     assert not majority.force_new_cluster
     assert [each.member_id for each in majority.superseded] == [M1]
+    lagging = plan_resolution(view_of_m3(conflicting_peer(1), compatible_peer(2, index=10)))
+    assert not lagging.obstacle
     minority = plan_resolution(view_of_m3(conflicting_peer(1), waiting_peer(2)))
     assert minority.force_new_cluster
     assert [each.member_id for each in minority.superseded] == [M1, 0]
@@ -327,3 +329,9 @@ def test_choice_against_a_clone_does_not_apply_to_the_real_member() -> None:
     replies = [running_peer(3, superseded=plan.superseded)]
     assert find_superseding_peer(replies, M2, lambda _: Relation.CONTAINS)
     assert not find_superseding_peer(replies, M2, lambda _: Relation.CONTAINS, (), (url(2),))
+
+
+def test_choice_applies_to_a_conflicting_member_at_other_urls() -> None:
+    entry = pb.Superseded(peer_urls=[url(9)], member_id=M3, position=Position(index=9))
+    replies = [conflicting_peer(1, superseded=[entry])]
+    assert find_superseding_peer(replies, M3, lambda _: Relation.CONTAINS, (), (url(3),))

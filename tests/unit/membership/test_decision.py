@@ -45,6 +45,7 @@ WITHOUT_M3 = STARTED[:2]
 M3_LATE = (*WITHOUT_M3, member(M3, 3, started=False))
 NONE_STARTED = tuple(member(id_, n, started=False) for n, id_ in enumerate((M1, M2, M3), 1))
 M3_ADDED = (*WITHOUT_M3, member(77, 3, started=False, learner=True))
+M3_REPLICA = (*WITHOUT_M3, Member(ID=77, peerURLs=[url(3)], isLearner=True, isReadReplica=True))
 
 
 def unreachable_peer(number: int, outcome: ProbeOutcome = ProbeOutcome.UNREACHABLE) -> ProbeResult:
@@ -163,6 +164,9 @@ ETCD_ORDER = (STARTED[2], *STARTED[:2])
 DECISION_CASES = {
     # Bootstrap.
     "all empty": DecisionCase(EMPTY, [waiting_peer(1), waiting_peer(2)], Bootstrap, member_id=M3),
+    "all empty, at once": DecisionCase(
+        EMPTY, [waiting_peer(1), waiting_peer(2)], Bootstrap, elapsed=0.0
+    ),
     "one down": DecisionCase(
         EMPTY, [waiting_peer(1), unreachable_peer(2)], Wait, text=f"missing: {url(2)}"
     ),
@@ -382,6 +386,18 @@ DECISION_CASES = {
     "needed, a learner's log shows that it ran": DecisionCase(
         EMPTY, [witness(n, NEW_SECOND_VOTER, n == 1) for n in (1, 2)], Wait, [EXISTING_FLAG]
     ),
+    "needed, a learner has no auto-rejoin": DecisionCase(
+        EMPTY,
+        [witness(1, NEW_SECOND_VOTER), running_peer(2, NEW_SECOND_VOTER, code=pb.DISABLED)],
+        Join,
+        [EXISTING_FLAG],
+    ),
+    "needed, an empty peer lists the initial members": DecisionCase(
+        EMPTY,
+        [witness(1, NEW_VOTER), replace(waiting_peer(7), listed_local_member=INITIAL[2])],
+        Join,
+        [EXISTING_FLAG],
+    ),
     "needed, a voter lost its data": DecisionCase(
         EMPTY, [witness(1, NEW_VOTER), waiting_peer(2)], Wait, [EXISTING_FLAG]
     ),
@@ -443,6 +459,21 @@ DECISION_CASES = {
     "join, data of another cluster": DecisionCase(
         ACTIVE, [running_peer(7, comparison=CONFLICTS, cluster_id=1)], Refuse, [JOIN_UNKNOWN]
     ),
+    "join, own data, one URL is of another cluster": DecisionCase(
+        ACTIVE,
+        [
+            running_peer(7, comparison=CONFLICTS, cluster_id=1),
+            running_peer(8, comparison=HistoryComparison.UNKNOWN),
+        ],
+        Resume,
+        [f"{JOIN_UNKNOWN},{url(8)}"],
+    ),
+    "join, read replica, new": DecisionCase(
+        EMPTY, [running_peer(1, WITHOUT_M3)], AddMember, [JOIN, "--read-replica"]
+    ),
+    "join, read replica, lost": DecisionCase(
+        EMPTY, [running_peer(1, M3_REPLICA)], Rejoin, [JOIN, "--read-replica"]
+    ),
     "join, single-member data": DecisionCase(
         SOLO, [running_peer(1, comparison=CONFLICTS)], Refuse, [JOIN]
     ),
@@ -476,6 +507,9 @@ DECISION_CASES = {
     ),
     "restored, quorum flag": DecisionCase(
         RESTORED, [waiting_peer(1, pb.RESTORED, COVERS), unreachable_peer(2)], Resume, [QUORUM_FLAG]
+    ),
+    "restored, quorum flag, one empty": DecisionCase(
+        RESTORED, [waiting_peer(1, pb.RESTORED, COVERS), waiting_peer(2)], Resume, [QUORUM_FLAG]
     ),
     "restored, cluster serves": DecisionCase(
         RESTORED, [running_peer(1, M3_LATE, has_leader=True), unreachable_peer(2)], Resume

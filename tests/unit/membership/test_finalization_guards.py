@@ -3,6 +3,7 @@
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
+from math import inf
 from pathlib import Path
 from unittest.mock import patch
 
@@ -69,6 +70,25 @@ async def test_upgrade_is_not_finalized_automatically_when_disabled_or_before_th
             lambda: control.applier.feature_level.number == NEXT_LEVEL, "the control is finalized"
         )
         assert_can_roll_back(*waiting)
+
+
+async def test_automatic_finalization_is_retried_but_never_runs_twice_at_once(
+    tmp_path: Path,
+) -> None:
+    async with running(tmp_path):
+        pass
+    environment = replace(REAL_ENVIRONMENT, max_feature_level=NEXT_LEVEL)
+    async with running(tmp_path, "--upgrade-finalize=1h", environment=environment) as member:
+        finalizer = member.jobs.upgrade_finalizer
+        finalizer._periodic.stop()
+        finalizer._countdown_started_at = -inf
+        with patch.object(finalizer, "finalize", side_effect=FinalizationError) as finalize:
+            for attempts in 1, 2:
+                finalizer._update_countdown()
+                finalizer._update_countdown()
+                assert finalizer._finalize_task is not None
+                await finalizer._finalize_task
+                assert finalize.await_count == attempts
 
 
 async def test_upgrade_is_not_finalized_while_a_member_runs_the_previous_version(

@@ -45,6 +45,7 @@ async def test_member_with_an_empty_disk_rejoins_automatically(tmp_path: Path) -
         await wait_until_member_ready(leader, cluster[3])
 
         assert await forged_rejoin_code(cluster, 3) == pb.MEMBER_CONNECTED
+        assert await forged_rejoin_code(cluster, 2) == pb.MEMBER_CONNECTED, "it responds itself"
         alarm = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=3, alarm=CORRUPT)
         await leader.propose(RequestKind.ALARM, alarm)
         await stop_member(cluster.members.pop(3))

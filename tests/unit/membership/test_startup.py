@@ -29,6 +29,7 @@ from rusd.runtime import resolver
 from rusd.runtime.log import Logger
 from rusd.statemachine.entry import RequestKind
 from rusd.storage.quarantine import move_to_quarantine
+from tests.support.backup.files import put_record, restore_snapshot, write_snapshot
 from tests.support.fake_dns import fake_dns
 from tests.support.inprocess_member import running, until
 from tests.support.members import free_ports
@@ -189,6 +190,18 @@ async def test_wal_of_another_database_is_refused(
     assert inspect_data_dir(configs[0], RestartRequest(), 0).data_state is DataDirState.ACTIVE
     with pytest.raises(BootstrapError, match="belongs to another database"):
         inspect_data_dir(configs[0]._replace(wal_dir=configs[1].wal_dir), RestartRequest(disk), 0)
+
+
+async def test_used_wal_dir_is_refused_after_a_restore_without_it(tmp_path: Path) -> None:
+    """Without its ID file, the WAL could otherwise pass for that of the restored database."""
+    wal = tmp_path / "wal"
+    async with running(tmp_path / "old", f"--wal-dir={wal}") as member:
+        config = member.config._replace(data_dir=str(tmp_path / "restored"))
+    (wal / "WAL-ID").unlink()
+    backup = write_snapshot(tmp_path / "backup", dict([put_record(2)]))
+    restore_snapshot(backup, tmp_path / "restored")
+    with pytest.raises(BootstrapError, match="belongs to another database"):
+        inspect_data_dir(config, RestartRequest(), 0)
 
 
 def test_directory_with_only_quarantined_data_is_not_taken_for_a_new_one(tmp_path: Path) -> None:

@@ -12,6 +12,7 @@ from rusd.raft.message import Divergence
 from rusd.statemachine.entry import RequestKind
 from tests.support.api.fakes import RecordedStream
 from tests.support.api.interceptor_harness import (
+    HEALTH_WATCH,
     NO_METADATA,
     PUT,
     RANGE,
@@ -61,6 +62,8 @@ async def assert_rejects_clients(member: ClusterMember) -> None:
     assert await gated.call(STATUS, b"", NO_METADATA) == [SERVED]
     client, _ = gated.open(WATCH, NO_METADATA)
     assert client.final_statuses == [errors.DIVERGED]
+    gated.open(HEALTH_WATCH, NO_METADATA)
+    assert len(gated.opened_handlers) == 1
 
     assert member.services._health.status == HealthCheckResponse.NOT_SERVING
     (alarm,) = (await member.request(AlarmRequest())).alarms

@@ -170,6 +170,8 @@ async def test_reply_confirms_earlier_rounds_only_if_its_own_is_in_flight(
     assert len(batcher._inflight_reads) == 2
     cluster[2].replica.receive([reply])
     assert (await first, await second) == (None, None)
+    cluster[2].replica.receive([reply])  # a duplicate
+    assert cluster[2].replica.failure is None
 
 
 async def test_concurrent_reads_share_one_round(cluster: InProcessCluster) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -12,6 +13,7 @@ from rusd.node.proposer import ProposalLimits
 from rusd.node.read_barrier import ReadScope
 from rusd.node.write_backlog import REQUEST_OVERHEAD_BYTES, WriteBacklog
 from rusd.pb import rpc_pb2 as rpc
+from rusd.raft.message import Entry, EntryKind
 from rusd.runtime.steps import Steps
 from rusd.statemachine.entry import EntryRequest, RequestKind, decode, encode
 from tests.support.inprocess_cluster import inprocess_cluster
@@ -100,6 +102,28 @@ def test_lease_checkpoints_keep_their_order() -> None:
     backlog.extend(requests[1:], 0.0)
     backlog.put_back(requests[:1])
     assert backlog.take(3, 1000, 1.0) == requests
+
+
+def test_own_request_does_not_overtake_a_lease_checkpoint() -> None:
+    backlog = WriteBacklog()
+    requests = [EntryRequest(RequestKind.LEASE_CHECKPOINT, b"", None, MEMBER_CALLER)] * 3
+    requests.append(EntryRequest(RequestKind.LEASE_EXPIRE, b"", None, MEMBER_CALLER))
+    backlog.extend(requests, 0.0)
+    assert backlog.take(4, 10_000, 1.0) == requests
+
+
+@pytest.mark.parametrize("kind", [EntryKind.CONF_CHANGE, EntryKind.NORMAL])
+async def test_membership_change_is_not_taken_for_a_key_write(tmp_path: Path, kind: int) -> None:
+    """Only the entry's kind tells them apart, because its data may be decodable as either."""
+    async with running(tmp_path) as member:
+        replica = member.replica
+        index = replica.applied_index + 1
+        entry = Entry(1, index, encode([EntryRequest(RequestKind.PUT, b"")], 1, 1), kind)
+        with (
+            patch.object(type(replica), "is_apply_delayed", True),
+            patch.object(replica, "_entries_to_apply", [entry]),
+        ):
+            assert replica.lacks_only_key_writes(index) == (kind == EntryKind.NORMAL)
 
 
 @pytest.mark.parametrize("revoked_lease", [None, 7, 8])

@@ -108,6 +108,21 @@ def test_vote_counts_only_if_the_candidate_has_the_voters_commits(epoch: Epoch, 
     assert raw.role is role
 
 
+def test_rejected_vote_of_the_same_history_does_not_count() -> None:
+    raw = new_node(commit=4)
+    raw.campaign()
+    raw.advance(raw.ready())
+    raw.step(Message(MessageKind.VOTE_REPLY, 1, 2, 3, commit=3, reject=True, hint=2, epoch=OWN.id))
+    assert raw.role is Role.CANDIDATE
+
+
+@pytest.mark.parametrize(("term", "commit"), [(2, 4), (3, 1)])
+def test_heartbeat_commits_only_an_entry_of_its_own_term(term: int, commit: int) -> None:
+    raw = new_node(commit=1)
+    raw.step(Message(MessageKind.HEARTBEAT, 1, 2, term, commit=4, epoch=OWN.id))
+    assert raw.commit == commit
+
+
 def test_leader_starts_an_epoch_and_accepts_none_from_a_follower() -> None:
     raw = RawNode(CONFIG, InitialState(Snapshot(1, 1, VOTERS), HardState(1, 0, 1)))
     raw.campaign()

@@ -183,3 +183,15 @@ async def test_full_memory_raises_nospace_until_the_operator_deletes(
         assert member.storage.stored_memory_bytes() == 0
         await until(lambda: NOSPACE not in member.alarms, "the alarm is cleared")
         assert not isinstance(await fill(1), Status)
+
+
+async def test_full_memory_raises_a_cleared_alarm_again_only_if_it_grows(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        member.jobs.space_quota_monitor.max_memory_bytes = 1
+        for key in b"first", b"second":
+            await member.request(PutRequest(key=key))
+            await member.proposer.wait_idle()
+            assert NOSPACE in member.alarms
+            await member.propose(RequestKind.ALARM, alarm_request(DEACTIVATE, NOSPACE))
+            await member.proposer.wait_idle()
+            assert NOSPACE not in member.alarms

@@ -8,12 +8,14 @@ from typing import Any
 import pytest
 
 from rusd.api.errors import NO_SPACE
+from rusd.mvcc.store.backend import scan_prefix
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2
 from rusd.pb.quota_pb2 import PrefixQuota
 from rusd.runtime import replicated_rules as rules
 from rusd.runtime.replicated_rules import FENCE_PREFIX
 from rusd.statemachine.entry import EntryRequest, RequestKind, encode
+from rusd.statemachine.space_reserve import RESERVE_ROW_PREFIX
 from tests.support.inprocess_member import RunningMember, running
 from tests.support.prefix_quota_requests import delete_prefix, if_exists, put, swap, txn
 
@@ -104,6 +106,12 @@ async def test_compaction_refunds_only_compacted_history(tmp_path: Path) -> None
         await member.request(delete_prefix(LEASE))
         await compact(member, member.keyspace.revision - 1)
         assert await overwrite(member, [BUSY] * 60) == accepted
+
+
+async def test_compaction_writes_no_state_for_an_unused_reserve(tmp_path: Path) -> None:
+    async with full_member(tmp_path) as member:
+        await compact(member)
+        assert not list(scan_prefix(member.keyspace.backend.state, RESERVE_ROW_PREFIX))
 
 
 async def test_compaction_does_not_refund_grown_values(tmp_path: Path) -> None:

@@ -148,6 +148,7 @@ async def test_primary_becomes_a_standby_only_under_its_fence(tmp_path: Path) ->
         await raise_fence(member)
         await raise_fence(member, FENCE + 1)
         await assert_refused(context, pb.FOLLOWING, revision=2, fence=FENCE, has_copy=True)
+        await assert_refused(context, pb.FOLLOWING, fence=FENCE, has_copy=True)
         await context.transition(
             context.state(), pb.FOLLOWING, revision=1, fence=FENCE, has_copy=True
         )
@@ -215,6 +216,16 @@ async def test_standby_never_deletes_a_leases_keys_by_itself(tmp_path: Path) -> 
         assert member.lessor.seconds_left(member.lessor.get(7)) == 5
 
 
+async def test_standby_removes_a_lease_without_keys_and_ignores_an_unknown_one(
+    tmp_path: Path,
+) -> None:
+    async with primary(tmp_path) as member:
+        standby = await seed(member)
+        await standby.update(standby.state(), leases=pb.Leases(ttls={1: 100, 2: 100}))
+        await standby.update(standby.state(), leases=pb.Leases(removed=[3, 1]))
+        assert [each.id for each in member.lessor] == [2]
+
+
 async def test_older_copy_of_the_users_is_ignored(tmp_path: Path) -> None:
     async with primary(tmp_path) as member:
         standby = await seed(member)
@@ -273,6 +284,7 @@ async def test_planned_promotion_is_refused_under_an_alarm(tmp_path: Path) -> No
         alarm = rpc.AlarmRequest(action="ACTIVATE", memberID=1, alarm="NOSPACE")
         await member.propose(RequestKind.ALARM, alarm)
         await assert_refused(standby, pb.PRIMARY, revision=1)
+        await standby.transition(standby.state(), pb.PRIMARY, bump=10)
 
 
 async def test_passwords_and_permissions_are_merged_by_revision(tmp_path: Path) -> None:
@@ -295,6 +307,16 @@ async def test_passwords_and_permissions_are_merged_by_revision(tmp_path: Path) 
         await assert_refused(standby, pb.PRIMARY, revision=1)
         assert await copy(5, "new", b"third") == ("new", b"third")
         await standby.transition(standby.state(), pb.PRIMARY, revision=1)
+
+
+async def test_forced_promotion_does_not_wait_for_passwords(tmp_path: Path) -> None:
+    async with primary(tmp_path) as member:
+        standby = await seed(member)
+        auth = pb.Auth(revision=5, users=[{"name": b"app"}], lacks_passwords=True)
+        await standby.update(standby.state(), auth=auth)
+        assert standby.state().outdated_passwords_revision
+        await standby.transition(standby.state(), pb.PRIMARY, bump=10)
+        assert standby.role.is_writable
 
 
 async def test_deferred_check_only_extends_leases_from_before_the_promotion(tmp_path: Path) -> None:

@@ -58,3 +58,22 @@ def test_separate_wal_follows_only_its_own_database_into_quarantine(
         (tmp_path / path).write_text(text)
     finish_interrupted_quarantine(tmp_path / "data", str(tmp_path / "wal"))
     assert (tmp_path / "wal" / (name if is_moved else "") / "1-1.log").exists()
+
+
+def test_wal_without_an_id_is_not_quarantined(tmp_path: Path) -> None:
+    (tmp_path / "data" / OLD_QUARANTINE_DIRS[0] / "member").mkdir(parents=True)
+    segment = tmp_path / "1-1.log"
+    segment.touch()
+    finish_interrupted_quarantine(tmp_path / "data", str(tmp_path))
+    assert segment.exists()
+
+
+def test_working_directory_is_not_taken_for_a_separate_wal(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    quarantined = tmp_path / OLD_QUARANTINE_DIRS[0] / "member"
+    quarantined.mkdir(parents=True)
+    (quarantined / "WAL-ID").write_text("own")
+    monkeypatch.chdir(quarantined)
+    finish_interrupted_quarantine(tmp_path, "")
+    assert (quarantined / "WAL-ID").exists()

@@ -65,6 +65,11 @@ async def test_killed_restore_is_not_served_and_can_be_repeated(killed: Path, ba
     assert os.listdir(data) == ["member"]
 
 
+async def test_empty_directory_is_not_taken_for_a_killed_restore(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        assert member.keyspace.key_count == 0
+
+
 @pytest.mark.parametrize("sign", ["entry", "ID file", "no killed restore"])
 def test_restore_never_deletes_the_wal_of_a_member(killed: Path, backup: Path, sign: str) -> None:
     data = killed / "data"

@@ -144,6 +144,19 @@ async def test_steady_readers_on_slow_links_are_not_closed() -> None:
     await until(lambda: reservation.size_bytes, "the reservation is granted")
 
 
+async def test_client_is_judged_anew_when_its_backlog_has_doubled() -> None:
+    """It has had no time to read the new responses."""
+    budget = new_budget()
+    (client,) = budget.connections = (Consumer("client", 20 * MIB),)
+    for _ in range(20):
+        budget.check_slow_clients()
+    client.buffered_bytes = 80 * MIB
+    budget.record_buffered(60 * MIB)
+    waiting(budget, "a", 30 * MIB)
+    budget.check_slow_clients()
+    assert client.buffered_bytes
+
+
 async def test_smaller_calls_overtake_a_waiter_any_number_of_times() -> None:
     budget = new_budget()
     budget.connections = [Consumer("slow", 80 * MIB)]

@@ -6,6 +6,10 @@ from dataclasses import replace
 
 import pytest
 
+from rusd.extensions.archive.catalog import read_base_backups
+from rusd.extensions.archive.codec import Keyring
+from rusd.extensions.archive.layout import list_archive
+from rusd.extensions.archive.objectstore.connect import open_store
 from rusd.pb import rpc_pb2 as rpc
 from rusd.statemachine.entry import RequestKind
 from tests.sim.state_oracle import RestorableState, state_of
@@ -210,6 +214,24 @@ async def test_wrong_clock_changes_neither_the_order_nor_other_times(
     assert archive.restored_value(third) == b"third"
     assert [*archive.restored_state(third).roles] == ["role"]
     assert archive.restored_value() == b"fourth"
+
+
+@pytest.mark.parametrize("clock_error", [0, -3600])
+async def test_base_backup_is_labeled_no_earlier_than_its_changes(
+    archive: ArchiveHarness, clock_error: float
+) -> None:
+    """Otherwise, a restore to an earlier time could start from it."""
+    async with archive.run_member("data") as member:
+        await archive.put(member, b"first")
+    archive.member_error_s = archive.store_error_s = clock_error
+    async with archive.run_member("data", "--archive-base-interval=1000s") as member:
+        await archive.wait_caught_up(member)
+        archive.elapsed_s += 1000
+        await until(lambda: len(archive.objects("*.manifest")) > 1, "a second base backup")
+    store = open_store(archive.url, 0)
+    (listing,) = list_archive(store).values()
+    manifest = read_base_backups(store, Keyring(), listing).valid[-1].manifest
+    assert manifest.base.latest_time >= max(manifest.time, manifest.clock_time)
 
 
 async def test_lost_response_does_not_leave_a_wrong_clock_unchecked(

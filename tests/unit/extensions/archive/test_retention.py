@@ -96,6 +96,21 @@ async def test_base_backup_with_an_old_label_is_not_old_by_the_stores_clock(
     assert archive.restored_value(f"--at={first}") == b"first"
 
 
+async def test_base_backup_is_not_old_because_the_stores_clock_was_behind(
+    archive: ArchiveHarness,
+) -> None:
+    archive.store_error_s = -100 * DAY_S
+    async with archive.run_member("data") as member:
+        first = await archive.put(member, b"first")
+        await archive.put(member, b"second")
+        await archive.advance(member, DAY_S)
+    archive.store_error_s = 0
+    async with archive.run_member("data") as member:
+        await archive.wait_caught_up(member)
+        await archive.advance(member, 700)
+    assert archive.restored_value(f"--at={first}") == b"first"
+
+
 async def test_retention_waits_while_the_newest_point_is_not_restorable(
     archive: ArchiveHarness,
 ) -> None:

@@ -41,6 +41,17 @@ async def test_restarted_member_continues_its_timeline_without_a_base_backup(
     assert archive.restored_value() == b"later"
 
 
+async def test_restarted_member_continues_a_timeline_without_objects(
+    archive: ArchiveHarness,
+) -> None:
+    timeline = await original_and_copy(archive)
+    for path in archive.objects():
+        path.unlink()
+    async with archive.run_member("data") as member:
+        await archive.put(member, b"later")
+        assert member.archiver.timeline == timeline
+
+
 async def test_rolled_back_member_starts_a_new_timeline(archive: ArchiveHarness) -> None:
     """The member's log is already longer than the archived one when it first reads the store."""
     old = await original_and_copy(archive)

@@ -64,6 +64,14 @@ async def test_quota_rejects_every_form_of_write_atomically(
         await accept(member, swap(new, 99), QuotaDeleteRequest(prefix=b"a/"), new)
 
 
+async def test_key_that_is_shrunk_and_then_deleted_is_not_freed_twice(tmp_path: Path) -> None:
+    """Only nested transactions may put and delete the same key."""
+    async with running(tmp_path) as member:
+        await accept(member, put(b"a/1", 7), PrefixQuota(prefix=b"a/", max_bytes=10))
+        request = txn(txn(put(b"a/1")), txn(delete_prefix(b"a/1")), put(b"a/2", 8))
+        await reject(member, request, "a/")
+
+
 async def test_quota_counts_earlier_requests_of_the_same_entry(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         await accept(member, PrefixQuota(max_keys=2))
