@@ -609,7 +609,7 @@ def _decide_with_running_peers(
             return _wait_for_replacement()
     # No member will replace this one, so etcd's rules apply.
     mismatch = None if is_new else _initial_cluster_mismatch(config, best)
-    # Guard (False): test_removed_member_neither_rejoins_nor_bootstraps
+    # Guard (False): membership/test_decision.py
     if not slots:
         return Refuse(
             f"{best.display_name} belongs to a cluster that has no member at "

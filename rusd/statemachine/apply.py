@@ -608,7 +608,7 @@ class Applier:
         return self._delete_lease(lease, is_expiry=True)
 
     def _delete_lease(self, lease: Lease, *, is_expiry: bool) -> WriteOutcome:
-        # Guard: test_replay_from_any_step_writes_the_same_rows
+        # Guard: test_replay_from_any_step_writes_the_same_rows, test_large_request_is_prepared_in_several_steps
         if len(lease.keys) > self.keyspace.limits.rules.max_small_request_keys:
             return self._delete_large_lease(lease, is_expiry=is_expiry)
         if lease.keys and not self.keyspace.has_room_for(len(lease.keys)):

@@ -275,7 +275,7 @@ class EventFollower:
         theirs = events[:_COMPARED_EVENTS]
         # A compaction at this revision may have removed the deletes on one side.
         is_own_complete = self._context.keyspace.compacted_revision < self._last.number
-        # Guard (theirs))) -> False): test_standby_compares_a_last_revision_that_only_deletes
+        # Guard (theirs))) -> True): test_standby_compares_a_last_revision_that_only_deletes
         if not (is_own_complete and any(event.type == Event.DELETE for event in theirs)):
             own = _puts(own)
             theirs = _puts(theirs)

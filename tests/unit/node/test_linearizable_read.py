@@ -109,6 +109,27 @@ async def test_follower_read_waits_until_acknowledged_write_is_applied(
     assert await read is None
 
 
+async def test_applied_entry_releases_no_read_that_needs_a_later_one(
+    cluster: InProcessCluster,
+) -> None:
+    await cluster.wait_until_synced()
+    cluster.drop_messages(MessageKind.APPEND, 2)
+    waiting = cluster[2].consensus.read_index._reads_awaiting_apply
+    reads: list[asyncio.Future[Exception | None]] = []
+    for key in b"first", b"second":
+        await cluster[1].write(key)
+        reads.append(asyncio.ensure_future(cluster[2].read()))
+        await until(lambda: len(waiting) == len(reads), "the read is confirmed")
+    append = next(each for each in cluster.dropped if each.entries)
+    cluster[2].replica.receive([replace(append, commit=waiting[0].index)])
+    assert await reads[0] is None
+    assert (cluster[2].has_key(b"second"), len(waiting)) == (False, 1)
+    cluster.heal()
+    cluster[1].replica.report_unreachable(2)
+    await cluster.wait_until_synced()
+    assert await reads[1] is None
+
+
 async def test_partitioned_leader_serves_no_stale_read(cluster: InProcessCluster) -> None:
     cluster.isolate(1)
     await cluster.elect(2)

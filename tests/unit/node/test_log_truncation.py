@@ -102,7 +102,7 @@ async def test_follower_catches_up_from_the_wal_which_is_then_truncated(tmp_path
 async def test_retained_entries_do_not_fill_the_disk(tmp_path: Path) -> None:
     async with inprocess_cluster(tmp_path, environment=_ENVIRONMENT) as cluster:
         log = await _lag_behind_memory(cluster)
-        with patch.object(cluster[1].wal, "disk_space", return_value=(120_000, 100_000)):
+        with patch.object(cluster[1].wal, "disk_space", return_value=(10**12 + 20_000, 10**12)):
             await put_until_wal_is_truncated(log, cluster[1].wal)
         assert await _count_snapshots_to_catch_up(cluster) == 1
 

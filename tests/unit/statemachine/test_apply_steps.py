@@ -56,6 +56,13 @@ def test_only_a_large_request_yields(tmp_path: Path, name: str, key_count: int) 
 
 
 @pytest.mark.parametrize("name", _DELETES)
+def test_large_request_is_prepared_in_several_steps(tmp_path: Path, name: str) -> None:
+    """A single pause would only postpone it to the next batch."""
+    with closing(member_with(tmp_path, _LIMITS.rules.staged_keys_per_step + 1)) as member:
+        assert len(list(apply(member, _DELETES[name]))) > 1
+
+
+@pytest.mark.parametrize("name", _DELETES)
 @pytest.mark.parametrize("key_count", [_SMALL_KEYS, _SMALL_KEYS + 1])
 def test_replay_from_any_step_writes_the_same_rows(
     tmp_path: Path, name: str, key_count: int
