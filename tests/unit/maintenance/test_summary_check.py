@@ -166,7 +166,8 @@ async def test_no_snapshot_is_exchanged_until_the_differing_voter_stops(tmp_path
         sides = cluster[1].consensus.snapshot_sender, cluster[2].consensus.snapshot_receiver
         assert all(each.is_wanted(offer) for each in sides)
         assert not sides[1].is_wanted(replace(offer, term=term - 1)), "its sender is deposed"
-        with patch.object(cluster[1].applier.membership, "removed", {1}):
+        with pytest.MonkeyPatch.context() as patched:
+            patched.setattr(cluster[1].applier.membership, "removed", {1})
             assert sides[0].is_wanted(offer), "a removal alone is no dispute"
         cluster.isolate(3)
         await cluster[1].write(b"missed")

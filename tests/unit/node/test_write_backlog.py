@@ -113,6 +113,7 @@ def test_own_request_does_not_overtake_a_lease_checkpoint() -> None:
 
 
 @pytest.mark.parametrize("kind", [EntryKind.CONF_CHANGE, EntryKind.NORMAL])
+@pytest.mark.interpreted
 async def test_membership_change_is_not_taken_for_a_key_write(tmp_path: Path, kind: int) -> None:
     """Only the entry's kind tells them apart, because its data may be decodable as either."""
     async with running(tmp_path) as member:
