@@ -224,3 +224,30 @@ def test_reload_from_snapshot_drops_cached_permissions() -> None:
 def test_role_needs_a_name() -> None:
     with pytest.raises(errors.RoleEmptyError):
         AuthStore().add_role("")
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda s: s.delete_user("root"),
+        lambda s: s.delete_role("root"),
+        lambda s: s.revoke_role("root", "root"),
+    ],
+)
+def test_root_can_lose_its_permissions_only_while_auth_is_disabled(
+    store: AuthStore, change: Callable[[AuthStore], object]
+) -> None:
+    before = store_contents(store)
+    with pytest.raises(errors.InvalidAuthMgmtError):
+        change(store)
+    assert store_contents(store) == before
+    store.disable()
+    assert change(store)
+
+
+def test_only_a_granted_role_can_be_revoked(store: AuthStore) -> None:
+    for user, role in ("alice", "root"), ("root", "letters"):
+        with pytest.raises(errors.RoleNotGrantedError):
+            store.revoke_role(user, role)
+        store.grant_role(user, role)
+        assert store.revoke_role(user, role)

@@ -146,6 +146,21 @@ def test_leader_learns_of_divergence_after_reports_were_dropped() -> None:
     assert net[1].node.divergences_by_member == {2: net[2].node.divergence}
 
 
+def test_leader_forgets_divergence_once_the_member_responds_again() -> None:
+    net = RaftTestNetwork()
+    net.elect(1)
+    old = net[2].disk
+    net[1].propose(*NEW)
+    net.tick()
+    current = net[2].disk
+    restart_with_disk(net, 2, old)
+    net.tick(2)
+    assert list(net[1].node.divergences_by_member) == [2]
+    restart_with_disk(net, 2, current)
+    net.tick()
+    assert net[1].node.divergences_by_member == {}
+
+
 def test_new_leader_learns_of_divergence_after_its_probe_was_dropped() -> None:
     net = with_unreported_loss()
     net.isolate(2)

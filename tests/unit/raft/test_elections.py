@@ -118,6 +118,12 @@ def test_leader_survives_being_forgotten_by_one_follower() -> None:
     assert (net[1].node.term, net[2].node.leader) == (2, 1)
 
 
+def test_leader_does_not_forget_itself() -> None:
+    node = RaftTestNetwork().elect(1).node
+    node.forget_leader()
+    assert node.leader == 1
+
+
 def test_split_vote_resolves_quickly() -> None:
     net = RaftTestNetwork()
     net.elect(1)

@@ -4,6 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from rusd.raft.history import Epoch
 from rusd.raft.log import LogError, RaftLog
 from rusd.raft.message import (
     MAX_MESSAGE_ENTRIES,
@@ -315,3 +316,24 @@ def test_write_from_before_a_snapshot_does_not_count_as_its_installation() -> No
     log.restore(Snapshot(4, 3))
     log.mark_durable(1)
     assert log.is_installing
+
+
+def test_merge_forgets_the_epochs_of_replaced_entries() -> None:
+    """The replacements continue an earlier epoch, so no new one hides the replaced one."""
+    log = log_of()
+    kept = Entry(2, 2, Epoch(2, b"kept").encode(), EntryKind.EPOCH)
+    log.append((kept, Entry(3, 3, Epoch(3, b"replaced").encode(), EntryKind.EPOCH)))
+    assert log.merge(entries(3, 2, 2))
+    assert [log.history.epoch_at(index) for index in (2, 3, 4)] == [b"kept"] * 3
+
+
+@pytest.mark.parametrize(
+    ("index", "possible_terms"),
+    [(2, [1, 2, 3]), (3, [3]), (4, [4]), (5, [4, 5, 6]), (9, [4, 5, 6])],
+    ids=["compacted", "last compacted", "committed", "uncommitted", "missing"],
+)
+def test_entry_contradicts_the_log_unless_its_term_fits_the_committed_entries(
+    index: int, possible_terms: list[int]
+) -> None:
+    log = RaftLog(InitialState(Snapshot(3, 3), HardState(6, 0, 4), entries(4, 4, 5)))
+    assert [term for term in range(1, 7) if not log.contradicts(index, term, b"")] == possible_terms

@@ -170,6 +170,24 @@ def test_large_response_is_dropped_and_its_write_is_applied(
     assert member.applier.internal_error_count == other.keyspace.counters.ranges == 0
 
 
+def test_response_limits_are_the_documented_shares_of_the_memory_budget() -> None:
+    for memory_bytes, limits in (1200, (900, 400)), (1 << 40, (2**31 - 1, 2**31 - 1)):
+        budget = ResponseBudget(memory_bytes)
+        assert (budget.max_range_bytes, budget.max_txn_bytes) == limits
+
+
+@pytest.mark.usefixtures("both_paths")
+def test_dropped_response_names_a_revision_only_if_its_write_created_one(
+    member: StateMachine,
+) -> None:
+    for write, outcome in (
+        (DeleteRangeRequest(key=PUT.key), "without changing a key"),
+        (PUT, f"at revision {member.keyspace.revision + 1}"),
+    ):
+        with pytest.raises(ResponseDroppedError, match=f"^{outcome}$"):
+            member.execute(transaction(write, read_all()))
+
+
 def test_small_response_is_built_after_its_entry_has_used_up_the_budget(
     member: StateMachine,
 ) -> None:

@@ -354,3 +354,16 @@ def test_lease_expires_after_its_revocation_is_undone() -> None:
     assert not lessor.collect_expired(10)
     lessor.rollback()
     assert lessor.collect_expired(10) == [LeaseExpireRequest(7, 1)]
+
+
+def test_rollback_restores_the_ttls_of_a_lease() -> None:
+    lessor = Lessor(ManualClock())
+    lessor.grant(7, 100, 1)
+    lessor.checkpoint(7, 50)
+    lessor.commit()
+    before = lessor.row(7)
+    for change in lessor.checkpoint, lessor.set_ttl:
+        change(7, 20)
+        assert lessor.row(7) != before
+        lessor.rollback()
+        assert lessor.row(7) == before

@@ -61,6 +61,9 @@ async def test_reserve_accepts_only_small_conditional_overwrites(tmp_path: Path)
             if_exists(BUSY, put(LEASE)),
             if_exists(LEASE, put(LEASE), put(b"new")),
             if_exists(LEASE, put(LEASE), txn(put(b"new"))),
+            txn(txn(put(b"new"))),
+            txn(put(b"new"), txn()),
+            txn(txn(put(b"new")), txn()),
             if_exists(LEASE, put(LEASE), failure=[{"request_put": put(b"new")}]),
             if_exists(LEASE, put(LEASE, 0, ignore_value=True)),
         ):

@@ -15,10 +15,12 @@ from rusd.node.proposal import MEMBER_CALLER
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2 as pb
 from rusd.pb.kv_pb2 import Event, KeyValue
+from rusd.pb.quota_pb2 import PrefixQuota
 from rusd.runtime.replicated_rules import FENCE_PREFIX, FENCE_RANDOM_BITS
 from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.standby import fence_generation
 from tests.support.inprocess_member import RunningMember, running, until
+from tests.support.limits import limits_with_rules
 
 FENCE = FENCE_PREFIX | 1
 
@@ -200,6 +202,48 @@ async def test_conflicting_revision_is_not_applied(tmp_path: Path, event: Event,
             await apply_events(standby, put(2), put(event.kv.mod_revision, b"valid"), event)
         assert standby.keyspace.revision == 2
         assert list(standby.keyspace.live_keys(b"", None)) == [b"k"]
+
+
+def deletes(revision: int, keys: bytes) -> list[Event]:
+    """Returns the events of a revision that deletes keys of one letter each."""
+    return [
+        Event(type=Event.DELETE, kv={"key": bytes([key]), "mod_revision": revision}) for key in keys
+    ]
+
+
+@pytest.mark.medium
+async def test_large_revision_is_checked_and_applied_like_a_small_one(tmp_path: Path) -> None:
+    async with primary(tmp_path) as member:
+        standby = await seed(member)
+        keyspace = standby.keyspace
+        keyspace.limits = limits_with_rules(max_small_request_keys=2)
+        await apply_events(standby, *(put(2, bytes([key])) for key in b"abcdefghij"))
+        for conflicting in deletes(4, b"abc"), deletes(3, b"abz"):
+            with pytest.raises(HistoryConflictError):
+                await apply_events(standby, *conflicting)
+        for events, remaining in (
+            (deletes(3, b"abd"), b"cefghij"),
+            (deletes(4, b"fec"), b"ghij"),
+            ([*deletes(5, b"gh"), put(5, b"i", create=2, version=2)], b"ij"),
+        ):
+            await apply_events(standby, *events)
+            assert keyspace.revision == events[0].kv.mod_revision
+            assert b"".join(keyspace.live_keys(b"", None)) == remaining
+
+
+async def test_copied_quotas_follow_the_source_but_never_replace_own_ones(tmp_path: Path) -> None:
+    async with primary(tmp_path) as member:
+        own = PrefixQuota(prefix=b"own/", max_keys=9)
+        standby = await seed(member)
+        await member.request(own)
+        for limits in {"max_keys": 1}, {"max_bytes": 2}, {}:
+            quotas = [PrefixQuota(prefix=prefix, **limits) for prefix in (b"copy/", own.prefix)]
+            for quota in quotas:
+                await standby.update(standby.state(), quota=quota)
+            accounts = standby.keyspace.quotas.accounts
+            in_force = [accounts[prefix].quota for prefix in sorted(accounts)]
+            assert in_force == ([quotas[0], own] if limits else [own])
+            assert list(standby.state().source_quotas) == (quotas if limits else [])
 
 
 async def test_standby_never_deletes_a_leases_keys_by_itself(tmp_path: Path) -> None:

@@ -1,6 +1,8 @@
 """The fast path parsers agree with protobuf on every message that they accept."""
 
 import random
+from contextlib import closing
+from pathlib import Path
 
 import pytest
 from hypothesis import given
@@ -13,7 +15,9 @@ from rusd.mvcc.execution.fast_path import (
     parse_plain_put,
 )
 from rusd.mvcc.execution.txn import TxnPlan
+from rusd.mvcc.store.errors import LeaseNotFoundError
 from rusd.pb.rpc_pb2 import Compare, PutRequest, RangeRequest, RequestOp, TxnRequest
+from tests.support.mvcc.keyspace_harness import KeyspaceHarness
 from tests.support.mvcc.requests import plain_puts, puts, txns
 
 
@@ -108,3 +112,19 @@ def test_txn_parser_agrees_with_protobuf_on_mutated_messages(
                 if mutated:
                     mutated[source.randrange(min(len(mutated), 80))] = source.randrange(256)
             message = bytes(mutated[: source.choice((None, source.randint(0, len(mutated))))])
+
+
+def test_fast_path_needs_the_lease_only_if_it_puts(tmp_path: Path) -> None:
+    with closing(KeyspaceHarness(tmp_path)) as harness:
+        assert not harness.execute(kubernetes_update(b"k", b"v", 5, 9)).succeeded
+        assert harness.execute(kubernetes_update(b"k", b"v", 0, 9)) is LeaseNotFoundError
+        assert (harness.keyspace.revision, harness.keyspace.get(b"k")) == (1, None)
+
+
+@pytest.mark.parametrize(
+    "read", [RangeRequest(key=b"k", range_end=b"l"), RangeRequest(range_end=b"l"), RangeRequest()]
+)
+def test_fast_path_leaves_other_failure_reads_to_protobuf(read: RangeRequest) -> None:
+    request = kubernetes_update(b"k", b"v", 5, 0)
+    request.failure.append(RequestOp(request_range=read))
+    assert parse_fast_path_txn(request.SerializeToString()) is None

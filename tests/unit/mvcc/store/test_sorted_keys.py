@@ -1,9 +1,12 @@
-"""Removing a slice from the sorted keys is equivalent to removing each of its keys."""
+"""The operations on sorted keys agree with those on a plain list."""
+
+from collections import deque
 
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rusd.mvcc.store.sorted_keys import SortedKeys
+from rusd.mvcc.store.sorted_keys import SortedKeys, merge_sorted_runs
+from rusd.runtime.steps import run_to_completion
 
 POSITIONS = st.integers(0, 6000)
 
@@ -22,3 +25,10 @@ def test_remove_slice_matches_plain_list(number: int, slices: list[tuple[int, in
         assert list(keys) == plain
         assert [keys.bisect_left(key) for key in plain[:3]] == [plain.index(k) for k in plain[:3]]
         assert len(keys) == len(plain)
+
+
+def test_merged_runs_are_sorted() -> None:
+    keys = [b"%02d" % number for number in range(20)]
+    for count in range(1, 6):
+        runs = deque(keys[first::count] for first in range(count))
+        assert run_to_completion(merge_sorted_runs(runs)) == keys
