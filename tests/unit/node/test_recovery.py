@@ -268,6 +268,16 @@ def test_force_new_cluster_leaves_one_member_with_all_of_its_log(
             assert len(applier.keyspace.state) == 2
 
 
+def test_force_new_cluster_skips_a_rejected_change_in_the_log(directory: MemberDirectory) -> None:
+    with directory.recovered(INITIAL_MEMBER):
+        pass
+    directory.append([change(2, MemberAction.ADD_LEARNER, member(2))], HardState(2, 1, 1))
+    with directory.recovered(force_new_cluster=True) as (applier, persisted):
+        apply(applier, persisted.entries[1:])
+        assert applier.membership.members == {2: member(2)}
+        assert applier.membership.conf_state == ConfState(voters=(2,))
+
+
 def test_force_new_cluster_without_wal_keeps_backend_keys(
     directory: MemberDirectory,
 ) -> None:

@@ -118,6 +118,16 @@ def test_leader_survives_being_forgotten_by_one_follower() -> None:
     assert (net[1].node.term, net[2].node.leader) == (2, 1)
 
 
+@pytest.mark.parametrize("forgets", [False, True])
+def test_learner_forgets_a_silent_leader_only_if_configured(forgets: bool) -> None:
+    net = RaftTestNetwork(learners=(4,), forgets_silent_leader=forgets)
+    net.elect(1)
+    net[4].tick(2 * ELECTION_TICKS - 1)
+    assert net[4].node.leader == 1
+    net[4].tick()
+    assert net[4].node.leader == (0 if forgets else 1)
+
+
 def test_leader_does_not_forget_itself() -> None:
     node = RaftTestNetwork().elect(1).node
     node.forget_leader()

@@ -71,6 +71,18 @@ def test_append_of_another_history_is_rejected_without_stopping_the_member() -> 
     assert (raw.commit, raw.take_conflicting_peers()) == (5, ())
 
 
+@pytest.mark.parametrize(("epoch", "last_index"), [(OWN, 5), (OTHER, 4)])
+def test_append_of_compacted_entries_is_judged_by_their_epoch(
+    epoch: Epoch, last_index: int
+) -> None:
+    raw = new_node(commit=4)
+    raw.compact(4)
+    later = [Entry(2, index, data) for index, data in enumerate((b"a", b"b", b"c"), 3)]
+    raw.step(append(INITIAL.id, 1, epoch_entry(epoch), *later))
+    assert raw.last_index == last_index
+    assert raw.take_conflicting_peers() == (() if epoch is OWN else (2,))
+
+
 def test_uncommitted_entries_of_a_reused_term_are_replaced_and_never_committed() -> None:
     raw = new_node(commit=1)
     raw.step(append(OTHER.id, 4))

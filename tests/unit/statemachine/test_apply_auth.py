@@ -18,6 +18,7 @@ from rusd.pb.rpc_pb2 import (
     AuthenticateResponse,
     AuthRoleAddRequest,
     AuthRoleDeleteRequest,
+    AuthRoleGrantPermissionRequest,
     AuthUserChangePasswordRequest,
     AuthUserDeleteRequest,
     AuthUserRevokeRoleRequest,
@@ -72,6 +73,12 @@ async def test_login_with_outdated_password_fails(tmp_path: Path) -> None:
         # An auth change that leaves the password alone does not affect a login.
         await users.request("root", RequestKind.ROLE_ADD, AuthRoleAddRequest(name="more"))
         await must_log_in(member, "both")
+
+
+async def test_grant_without_a_permission_gets_the_error_of_etcd(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        status = await member.request(AuthRoleGrantPermissionRequest(name="role"))
+        assert status.message == "etcdserver: permission not given"
 
 
 async def test_only_password_change_deletion_and_auth_disable_revoke_tokens(tmp_path: Path) -> None:

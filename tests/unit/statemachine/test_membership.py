@@ -4,6 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from rusd.pb.membership_pb2 import Resolution, Superseded
 from rusd.pb.rpc_pb2 import Member
 from rusd.raft.confchange import ConfChange, ConfChangeKind
 from rusd.raft.message import ConfState
@@ -179,3 +180,21 @@ def test_stored_rows_reproduce_membership_after_changes(script: list[MemberChang
         del state
         engine.close()
         vars(engine).clear()
+
+
+def test_resolutions_accumulate_until_their_members_return() -> None:
+    def superseded(id_: int, resolution: int) -> Superseded:
+        return Superseded(peer_urls=member(id_).peerURLs, resolution=resolution)
+
+    membership = three_voters()
+    first = Resolution(id=7, superseded=[superseded(1, 7), superseded(3, 7)])
+    second = Resolution(id=8, superseded=[superseded(3, 8)])
+    membership.record_resolution(first)
+    ((_, row),) = membership.record_resolution(second)
+    merged = Resolution(id=8, superseded=[superseded(1, 7), superseded(3, 8)])
+    assert Resolution.FromString(row or b"") == membership.resolution == merged
+    assert membership.publish(member(9, url="http://m3:2380")) == [], "it was removed"
+    _, (_, row) = membership.publish(member(3))
+    assert membership.record_resolution(second) == [], "a retry"
+    remaining = Resolution(id=8, superseded=[superseded(1, 7)])
+    assert Resolution.FromString(row or b"") == membership.resolution == remaining

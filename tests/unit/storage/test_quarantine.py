@@ -1,4 +1,4 @@
-"""Tests of the limits on how often corrupt data is quarantined."""
+"""Tests of what is quarantined, and of the limits on how often."""
 
 import time
 from pathlib import Path
@@ -9,6 +9,7 @@ from rusd.storage.quarantine import (
     blocking_quarantine_dir,
     finish_interrupted_quarantine,
     move_to_quarantine,
+    read_divergence,
 )
 
 OLD_QUARANTINE_DIRS = ("aside-20200101T000000Z", "aside-20210101T000000Z", "aside-20220101T000000Z")
@@ -77,3 +78,24 @@ def test_working_directory_is_not_taken_for_a_separate_wal(
     monkeypatch.chdir(quarantined)
     finish_interrupted_quarantine(tmp_path, "")
     assert (quarantined / "WAL-ID").exists()
+
+
+def test_quarantines_in_the_same_second_each_keep_their_own_wal(tmp_path: Path) -> None:
+    data = tmp_path / "data"
+    wal = tmp_path / "wal"
+    data.mkdir()
+    wal.mkdir()
+    for text in "first", "second":
+        (wal / "1-1.log").write_text(text)
+        move_to_quarantine(data, str(wal), 0)
+    kept = {path.name: (path / "1-1.log").read_text() for path in wal.iterdir()}
+    assert kept == {"aside-19700101T000000Z": "first", "aside-19700101T000001Z": "second"}
+    assert {path.name for path in data.iterdir()} == {"member", *kept}
+
+
+@pytest.mark.parametrize("text", ["", "{}"])
+def test_corrupt_divergence_record_does_not_count_as_absent(tmp_path: Path, text: str) -> None:
+    (tmp_path / "member").mkdir()
+    (tmp_path / "member" / "DIVERGED").write_text(text)
+    with pytest.raises(OSError, match="is corrupt"):
+        read_divergence(tmp_path)

@@ -22,8 +22,10 @@ from rusd.node.snapshot.staging import StagedSnapshot, StagingDir
 from rusd.pb.rpc_pb2 import NOSPACE, AlarmRequest
 from rusd.raft.message import Entry, Snapshot
 from rusd.runtime import syscalls
+from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.runtime.log import Logger
 from rusd.statemachine.entry import RequestKind
+from rusd.statemachine.feature_level import feature_level_row
 from rusd.statemachine.lessor import Lessor
 from rusd.storage.engine import Engine
 from rusd.storage.wal import Wal
@@ -153,6 +155,15 @@ async def test_snapshot_with_wrong_index_is_rejected(
         assert not await sender.wait_for_report()
         assert not receiver.arrived
         await until(lambda: receiver.directory_names() == {"keyspace"}, "nothing of it is left")
+
+
+async def test_snapshot_of_an_unsupported_feature_level_is_rejected(tmp_path: Path) -> None:
+    async with snapshot_pair(tmp_path) as (sender, receiver):
+        sender.applier.keyspace.set_state_row(*feature_level_row(MAX_FEATURE_LEVEL + 1))
+        sender.fill(1)
+        sender.sender.send(sender.message())
+        assert not await sender.wait_for_report()
+        assert not receiver.arrived
 
 
 async def test_failed_transfer_leaves_no_files(tmp_path: Path) -> None:
