@@ -3,10 +3,12 @@
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from rusd.mvcc.store.backend import scan
+from rusd.mvcc.store.errors import BackendError
 from rusd.pb import rpc_pb2 as rpc
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.entry import EntryRequest, RequestKind, encode
@@ -82,3 +84,19 @@ def test_replay_from_any_step_writes_the_same_rows(
         with closing(KeyspaceHarness(directory, (_LEASE,), limits=_LIMITS)) as restarted:
             list(apply(restarted, *entry))
             assert stored_rows(restarted) == expected
+
+
+@pytest.mark.parametrize(("earlier_steps", "remaining_keys"), [(0, _SMALL_KEYS + 1), (1, 0)])
+def test_large_request_checks_for_a_write_stall_before_and_after_it(
+    tmp_path: Path, earlier_steps: int, remaining_keys: int
+) -> None:
+    """The check is made to fail, because a real stall would block the write that precedes it."""
+    with closing(member_with(tmp_path, _SMALL_KEYS + 1)) as member:
+        steps = apply(member, _DELETES["range"], _PUT)
+        for _ in range(earlier_steps):
+            next(steps)
+        options: Any = member.keyspace.backend.no_wait_options
+        options.sync = True  # invalid without RocksDB's WAL
+        with pytest.raises(BackendError):
+            list(steps)
+        assert len(member.keyspace.state) == remaining_keys
