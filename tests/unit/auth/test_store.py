@@ -1,6 +1,7 @@
 """The auth store. Its errors and revision increments are as observed on etcd 3.5.30."""
 
 from collections.abc import Callable
+from contextlib import closing
 from functools import partial
 
 import pytest
@@ -196,6 +197,17 @@ def test_auth_store_round_trips_through_backend(changes: list[tuple[object, ...]
         vars(engine).clear()
     assert store_contents(loaded) == store_contents(store)
     assert store_contents(reloaded) == store_contents(store)
+
+
+def test_copy_of_another_store_writes_exactly_the_changed_rows(store: AuthStore) -> None:
+    copy = AuthStore()
+    with fresh_directory() as directory, closing(Engine(directory)) as engine:
+        for change in store.enable, partial(store.delete_role, "letters"), store.disable:
+            change()
+            copied = (store.enabled, store.revision, *store.contents())
+            write_rows(engine, copy.replace(*copied))
+            assert store_contents(AuthStore.load(engine.tables.state)) == store_contents(store)
+            assert copy.replace(*copied) == []
 
 
 def test_reload_from_snapshot_drops_cached_permissions() -> None:

@@ -367,3 +367,15 @@ def test_rollback_restores_the_ttls_of_a_lease() -> None:
         assert lessor.row(7) != before
         lessor.rollback()
         assert lessor.row(7) == before
+
+
+def test_rollback_restores_the_keys_of_a_lease() -> None:
+    lessor = Lessor(ManualClock())
+    lessor.grant(7, 100, 1)
+    lessor.attach(7, b"attached")
+    lessor.commit()
+    for change in lessor.attach, lessor.detach:
+        for key in b"attached", b"other":
+            change(7, key)
+            lessor.rollback()
+            assert lessor.get(7).keys == {b"attached"}

@@ -174,6 +174,11 @@ async def test_fence_is_rejected_only_if_it_predates_the_promotion(
         assert context.role.fences() == [current, FENCE]
 
 
+def test_fence_generation_fits_into_a_byte_and_skips_zero() -> None:
+    generations = [fence_generation(pb.State(promotions=count)) for count in range(256)]
+    assert generations == [*range(1, 256), 1]
+
+
 async def test_standby_cannot_be_fenced(tmp_path: Path) -> None:
     async with primary(tmp_path) as member:
         await seed(member)
