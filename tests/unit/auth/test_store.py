@@ -112,6 +112,7 @@ def test_listeners_are_notified_of_changes_and_invalidated_users() -> None:
     notifications.clear()
     for change, expected in (
         (store.enable, ["change"]),
+        (store.enable, []),
         (partial(store.change_password, "alice", b""), ["alice", "change"]),
         (partial(store.delete_user, "alice"), ["alice", "change"]),
         (store.disable, ["change"]),

@@ -1,13 +1,17 @@
 """Tests of the data directory: the active database, cleanup after a crash, and permissions."""
 
+import os
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from rusd.runtime.log import Logger
+from rusd.storage import datadir
 from rusd.storage.datadir import (
     current_database,
+    make_directory,
     remove_leftovers,
     restrict_permissions,
     set_current_database,
@@ -44,6 +48,18 @@ def test_remove_leftovers_keeps_active_database_and_other_files(tmp_path: Path) 
     set_current_database(tmp_path / "keyspace-2")
     remove_leftovers(tmp_path)
     assert current_database(tmp_path) == tmp_path / "keyspace-2"
+
+
+@pytest.mark.parametrize("is_read_only", [False, True])
+def test_make_directory_syncs_each_parent_unless_it_is_read_only(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_read_only: bool
+) -> None:
+    synced: list[Path] = []
+    status = SimpleNamespace(f_flag=os.ST_NOSUID | (os.ST_RDONLY if is_read_only else 0))
+    monkeypatch.setattr(os, "statvfs", lambda _: status)
+    monkeypatch.setattr(datadir, "sync_directory", synced.append)
+    make_directory(tmp_path / "a" / "b")
+    assert synced == ([] if is_read_only else [tmp_path, tmp_path / "a"])
 
 
 def file_modes(directory: Path) -> dict[str, int]:

@@ -2,7 +2,7 @@
 
 import json
 import lzma
-from contextlib import closing
+from contextlib import closing, nullcontext
 from pathlib import Path
 
 import pytest
@@ -11,7 +11,12 @@ import rusd
 from rusd.backup.salvage import salvage
 from rusd.extensions.archive.restore import no_progress
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
-from rusd.storage.format_version import ensure_format, upgrade_format
+from rusd.storage.format_version import (
+    EtcdDataError,
+    ensure_format,
+    reject_overlooked_etcd_data,
+    upgrade_format,
+)
 from rusd.testing import NotReadyError
 from tests.support.compat.backup_versions import (
     check_restored,
@@ -85,6 +90,37 @@ def test_format_file_beside_a_replaced_member_directory_is_ignored(tmp_path: Pat
     ensure_format(tmp_path)
     (tmp_path / "FORMAT").write_text("format 2\n")
     ensure_format(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("files", "reason"),
+    [
+        (["own/member/snap/db"], None),  # it is converted
+        (["own/member/wal/0.wal"], "has a WAL but no"),
+        (["member/snap/db"], "would start empty"),
+        (["other/member/wal/0.wal"], "would start empty"),
+        (["other/member/snap/db", "other/member/FORMAT"], None),
+        (["other/member/snap/db", "own/member/FORMAT"], None),
+        (["other/notes"], None),
+    ],
+    ids=str,
+)
+def test_member_does_not_start_empty_beside_data_of_etcd(
+    tmp_path: Path, files: list[str], reason: str | None
+) -> None:
+    for name in files:
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).touch()
+    with pytest.raises(EtcdDataError, match=reason) if reason else nullcontext():
+        reject_overlooked_etcd_data(tmp_path / "own", tmp_path)
+
+
+def test_data_directory_of_etcd_gets_no_format(tmp_path: Path) -> None:
+    (tmp_path / "member" / "snap").mkdir(parents=True)
+    (tmp_path / "member" / "snap" / "db").touch()
+    with pytest.raises(EtcdDataError, match="not converted"):
+        ensure_format(tmp_path)
+    assert not (tmp_path / "member" / "FORMAT").exists()
 
 
 def test_salvage_rejects_an_unsupported_format(tmp_path: Path) -> None:
