@@ -534,6 +534,36 @@ def test_salvage_reads_neither_replaced_entries_nor_those_before_a_reset(tmp_pat
         assert found == ReadableWal({}, [], commit=2, last_index=9)
 
 
+@pytest.mark.parametrize(
+    ("corrupt_frame", "indexes", "commit", "has_corrupt_tail"),
+    [
+        (None, [1, 2, 3], 3, False),
+        (1, [3], 3, False),
+        (2, [1, 2], 0, True),
+        (3, [1, 2, 3], 0, True),
+    ],
+)
+def test_salvage_distrusts_only_what_a_corrupt_frame_may_have_changed(
+    tmp_path: Path,
+    corrupt_frame: int | None,
+    indexes: list[int],
+    commit: int,
+    has_corrupt_tail: bool,
+) -> None:
+    starts = []
+    with closing(open_wal(tmp_path)) as log:
+        for index, term in enumerate((1, 1, 2), 1):
+            starts.append(log._offset)
+            log.append([Entry(term, index, b"data")])
+        starts.append(log._offset)
+        log.append([], HardState(2, 0, 3))
+    if corrupt_frame is not None:
+        flip_bit(segment_files(tmp_path)[0], starts[corrupt_frame] + 4)
+    found = wal_module.read_past_corruption(tmp_path, 1)
+    assert (list(found.entries), found.commit) == (indexes, commit)
+    assert found.has_corrupt_tail is has_corrupt_tail
+
+
 def test_salvage_reports_a_missing_segment_but_not_a_torn_tail(tmp_path: Path) -> None:
     entries = [Entry(1, index, nonzero_bytes(4096)) for index in range(1, 5)]
     ends = write_wal(*([entry] for entry in entries), directory=tmp_path)
