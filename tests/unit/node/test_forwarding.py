@@ -81,6 +81,21 @@ async def test_write_lost_with_leader_is_applied_once_after_failover(
     assert [member.version(key) for member in cluster] == [1, 1, 1]
 
 
+async def test_requeued_write_keeps_its_deadline(cluster: InProcessCluster) -> None:
+    caller = ResponseRecorder()
+    batches = cluster[2].proposer._pending.batches
+    cluster.drop_messages(MessageKind.PROPOSE, 1)
+    cluster[2].put(caller, 1, b"requeued")
+    await cluster.wait_for_dropped(MessageKind.PROPOSE)
+    lost = batches[max(batches)]
+    cluster.drop_messages(MessageKind.PROPOSE, 3)
+    await cluster[1].consensus.leader_transfer.transfer_to(3)
+    await until(lambda: any(x.term > lost.term for x in batches.values()), "it is proposed again")
+    assert batches[max(batches)].arrived_at == lost.arrived_at
+    await cluster[3].consensus.leader_transfer.transfer_to(1)
+    put_revision(await caller.wait_response(1))
+
+
 async def test_write_without_leader_resumes_after_election(cluster: InProcessCluster) -> None:
     caller = ResponseRecorder()
     await cluster.depose(1)

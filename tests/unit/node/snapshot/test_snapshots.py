@@ -166,6 +166,17 @@ async def test_snapshot_of_an_unsupported_feature_level_is_rejected(tmp_path: Pa
         assert not receiver.arrived
 
 
+@pytest.mark.parametrize("is_member", [True, False])
+async def test_receiver_keeps_statistics_only_for_members(tmp_path: Path, is_member: bool) -> None:
+    async with snapshot_pair(tmp_path) as (sender, receiver):
+        if not is_member:
+            del receiver.applier.membership.members[SENDER]
+        await transfer_snapshot(sender, receiver)
+        transfers = receiver.receiver.transfers
+        await until(lambda: not any(each.in_flight for each in transfers.values()), "it has ended")
+        assert list(transfers) == ([SENDER] if is_member else [])
+
+
 async def test_failed_transfer_leaves_no_files(tmp_path: Path) -> None:
     """It leaves no reference cycles either, because the garbage collector rarely runs."""
     async with snapshot_pair(tmp_path) as (sender, receiver):
