@@ -241,7 +241,8 @@ async def test_copied_quotas_follow_the_source_but_never_replace_own_ones(tmp_pa
         own = PrefixQuota(prefix=b"own/", max_keys=9)
         standby = await seed(member)
         await member.request(own)
-        for limits in {"max_keys": 1}, {"max_bytes": 2}, {}:
+        changes: list[dict[str, Any]] = [{"max_keys": 1}, {"max_bytes": 2}, {}]
+        for limits in changes:
             quotas = [PrefixQuota(prefix=prefix, **limits) for prefix in (b"copy/", own.prefix)]
             for quota in quotas:
                 await standby.update(standby.state(), quota=quota)
