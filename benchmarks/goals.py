@@ -393,12 +393,15 @@ _WORST_ROUND: Final = "Unknown. This is the worse of two rounds, and rusd has le
 _CONFIRMED: Final = "rusd confirms each batch of renewals with a quorum, and etcd does not."
 _LOW_RATE: Final = "At this rate little is batched, and the code runs with cold CPU caches."
 DEFICIT_CAUSES: Final = {
+    **{f"everyday-keep-alive-300-{each}": _CONFIRMED for each in ("cpu", "p50", "p99")},
+    "everyday-mix-200-p50": _LOW_RATE,
+    "everyday-update-200-p99": "Unknown. In each round it is the sixth slowest of 600 requests.",
     **{
-        row.name: _CONFIRMED if load.kind == "keep-alive" else _LOW_RATE
-        for load in EVERYDAY_LOADS
-        for figure, row in load.rows().items()
-        if load.rate and (figure in ("cpu", "p50") or load.kind == "keep-alive")
+        f"everyday-{kind}-1000-{figure}": "Unknown. The members alone use 1.4 of the two cores."
+        for kind in ("mix", "update")
+        for figure in ("p50", "p99")
     },
+    "everyday-compaction-1000-max": "Unknown. Three members compact at once on two cores.",
     "ctl-put": "Each command starts Python and imports grpcio. etcdctl works with rusd too.",
     "objects-hash": "RocksDB verifies, decompresses and copies each value, which etcd does not.",
     "start-empty": "For 1.0 s, a new member waits in case an existing cluster contacts it.",
