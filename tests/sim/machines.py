@@ -261,12 +261,12 @@ class Fiber(greenlet):
         super().__init__(run)
         self.machine = machine
         self.wakeup_id = 0
-        self._scheduler: greenlet | None = None
         self._joiners: list[Fiber] = []
 
     def resume(self) -> None:
         """Runs the thread until it blocks or exits."""
-        self._scheduler = getcurrent()
+        # An exiting greenlet switches to its parent, which would wake the thread that created it.
+        self.parent = getcurrent()
         self.switch()
         if self.dead:
             for each in self._joiners:
@@ -274,8 +274,8 @@ class Fiber(greenlet):
 
     def suspend(self) -> None:
         """Switches from this thread back to the scheduler."""
-        assert self._scheduler is not None
-        self._scheduler.switch()
+        assert self.parent is not None
+        self.parent.switch()
 
     def join(self) -> None:
         """Blocks the calling thread until this one exits."""

@@ -86,6 +86,22 @@ def test_blocked_event_loop_delays_only_its_own_events() -> None:
     assert seen == [("other", 2.0), ("arrives", 4.0)]
 
 
+def test_exit_of_a_thread_does_not_wake_the_thread_that_started_it() -> None:
+    world = World(0)
+    machine = Machine(world, "m")
+    woken_at = list[float]()
+
+    def work() -> None:
+        machine.spawn(lambda: None)
+        machine.block(2)
+        woken_at.append(round(world.now, 3))
+
+    machine.spawn(work)
+    world.run(5)
+    machine.close()
+    assert woken_at == [2.0]
+
+
 def _run_simulator(*arguments: str, hash_seed: str = "0") -> "subprocess.CompletedProcess[str]":
     return subprocess.run(
         [sys.executable, "-m", "tests.sim", *arguments],
