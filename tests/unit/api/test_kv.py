@@ -197,7 +197,7 @@ async def lagging_follower(cluster: InProcessCluster, value: bytes) -> ClusterMe
 
 
 SERIALIZABLE = RangeRequest(key=b"lags", serializable=True)
-LINEARIZABLE = RangeRequest(key=b"lags"), RangeRequest(key=b"lags", keys_only=False, limit=1)
+LINEARIZABLE = RangeRequest(key=b"lags"), RangeRequest(key=b"lags", range_end=b"lags\0")
 
 
 def read_only_txn(*ranges: RangeRequest) -> TxnRequest:
@@ -266,7 +266,7 @@ async def test_failing_read_does_not_affect_others_in_its_batch(
     asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context))
     async with running(tmp_path, *LIMIT_FLAGS) as member:
         await member.request(PutRequest(key=b"a"))
-        reads = [RangeRequest(key=key, limit=1) for key in (b"a", b"b", b"a")]
+        reads = [RangeRequest(key=key, range_end=key + b"z") for key in (b"a", b"b", b"a")]
         txns = [TxnRequest(success=[RequestOp(request_range=read)]) for read in reads]
         for requests in (reads, txns, reads):
             before, failed, after = await member.request_all(*requests)

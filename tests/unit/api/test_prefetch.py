@@ -28,7 +28,7 @@ IS_STORED = Compare(key=b"b", target=Compare.VALUE, value=VALUE)
 STALE = Compare(key=b"a", target=Compare.MOD, mod_revision=1)
 READING_REQUESTS: list[Any] = [
     RangeRequest(key=b"a"),
-    RangeRequest(key=b"a", limit=1),
+    RangeRequest(key=b"a", min_mod_revision=1),
     RangeRequest(key=b"a", range_end=b"c"),
     PutRequest(key=b"a", prev_kv=True),
     DeleteRangeRequest(key=b"a", range_end=b"c", prev_kv=True),
