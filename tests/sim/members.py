@@ -357,7 +357,7 @@ class SimulatedMember:
             if self.settings.read_s:
                 shrink_cache = partial(member.storage.keyspace.resize_cache, _SMALL_CACHE_BYTES)
                 shrink_cache()
-                member.consensus.snapshot_receiver.on_swap.append(shrink_cache)
+                member.consensus.snapshot_receiver.on_swap.append(lambda _: shrink_cache())
             services = Services(member, config, log)
             self.server = in_process_server(services, log)
             self._health_routes = services.health_checks.routes()
@@ -374,6 +374,8 @@ class SimulatedMember:
         if machine is self.machine and self.failure is None:
             self.failure = error
             self.log.write("warn", f"exits: {type(error).__name__}: {error}", {}, "", 0)
+            is_bug = isinstance(error, TypeError | AttributeError | NameError)
+            require(not is_bug, self.name, "exits because of a bug:", repr(error))
             restart = restart_request_for(
                 error, self.member.jobs.history_monitor.data_summary() if self.member else None
             )
