@@ -561,7 +561,7 @@ class Leader:
             self._read_round_due = True
 
     def is_confirmed_by(self, member: int, term: int) -> bool:
-        """Returns whether a request that `member` sent in `term` shows, by itself, that no later
+        """Returns whether a request that `member` sent in `term` alone shows that no later
         leader had been elected by then.
         """
         # Guard: raft/test_read_index.py

@@ -144,7 +144,7 @@ async def test_steady_readers_on_slow_links_are_not_closed() -> None:
     await until(lambda: reservation.size_bytes, "the reservation is granted")
 
 
-async def test_client_is_judged_anew_when_its_backlog_has_doubled() -> None:
+async def test_client_is_judged_again_when_its_backlog_has_doubled() -> None:
     """It has had no time to read the new responses."""
     budget = new_budget()
     (client,) = budget.connections = (Consumer("client", 20 * MIB),)

@@ -101,7 +101,7 @@ def test_invalid_field_is_rejected_each_time_that_it_is_indexed(field: tuple[str
         assert ours.decode(encoder.encode(CALL)).batch is BATCH
 
 
-def test_decoder_agrees_with_hpack_library_on_damaged_blocks() -> None:
+def test_decoder_agrees_with_hpack_library_on_corrupt_blocks() -> None:
     """Unlike random bytes, these reach long integers, Huffman padding and evictions."""
     seed = random.randrange(2**32)
     print(f"seed {seed}")
