@@ -10,13 +10,15 @@ from rusd.api import errors, method_permissions
 from rusd.api.method_permissions import Access
 from rusd.api.parked_call import ParkedCall
 from rusd.auth.errors import AuthError, InvalidAuthTokenError
+from rusd.auth.permissions import IntervalSet
 from rusd.auth.simple_tokens import TokenAheadError, login_revision
 from rusd.auth.store import AuthIdentity
+from rusd.auth.token_cache import TokenCache
 from rusd.node.read_barrier import ReadBarrier, ReadScope
 from rusd.node.replica import Replica
 from rusd.node.role import RoleAvailability
 from rusd.statemachine.apply_auth import AuthApplier
-from rusd.statemachine.authorizer import Authorizer
+from rusd.statemachine.authorizer import READ, Authorizer
 from rusd.wire.grpc import Code, Status
 from rusd.wire.service import ClientIdentity, RequestHeaders, ServerStream, UnaryCall, UnaryClient
 
@@ -32,13 +34,6 @@ _TOKEN_CACHE_TTL_S: Final = 0.1
 """How long the user identity of an auth token is cached. Any change to the auth store clears the
 cache.
 """
-
-_MAX_CACHED_READ_BYTES: Final = 128
-"""The size of the largest read request whose successful permission check is cached."""
-_MAX_CACHED_READS_PER_IDENTITY: Final = 500
-"""The maximum number of read requests per user whose successful permission check is cached."""
-_MAX_CACHED_IDENTITIES: Final = 200
-"""The maximum number of user identities for which successful read permission checks are cached."""
 
 
 class AuthenticatedClient:
@@ -137,8 +132,7 @@ class Authenticator:
         self._replica = replica
         self._barrier = barrier
         self._availability = availability
-        self._token_cache: dict[bytes, AuthIdentity] = {}
-        self._permitted_reads: dict[AuthIdentity | None, set[bytes]] = {}
+        self._token_cache: TokenCache[AuthIdentity] = TokenCache()
         self._token_cache_expires_at = 0.0
         self._requeue = requeue
         """Callback that dispatches a waiting call again, once this member has applied the log entry
@@ -149,7 +143,7 @@ class Authenticator:
         self.on_stream_admitted: list[Callable[[str, ServerStream], None]] = []
         """Called with a stream's method path and the stream, before its service sees it."""
         self._access_by_path: Mapping[str, Access] = {}
-        store.on_change.append(self._clear_caches)
+        store.on_change.append(self._token_cache.clear)
 
     def register(self, access_by_path: Mapping[str, Access]) -> None:
         """Sets who may call each gRPC method. Any other method requires root."""
@@ -177,10 +171,6 @@ class Authenticator:
             request = None
         for callback in self.on_stream_denied:
             callback(stream, error, request, user)
-
-    def _clear_caches(self) -> None:
-        self._token_cache.clear()
-        self._permitted_reads.clear()
 
     def authenticate_calls(self, path: str, calls: list[UnaryCall]) -> list[UnaryCall]:
         """Authenticates unary calls, and returns the accepted ones with their connection wrapped in
@@ -306,7 +296,7 @@ class Authenticator:
         if now >= self._token_cache_expires_at:
             self._token_cache.clear()
             self._token_cache_expires_at = now + _TOKEN_CACHE_TTL_S
-        identity = self._token_cache.get(token)
+        identity = self._token_cache.entries.get(token)
         if identity is None:
             try:
                 text = token.removeprefix(_BEARER_PREFIX).decode()
@@ -320,7 +310,7 @@ class Authenticator:
                 if not self._availability.accepts_token(login, head.path):
                     raise InvalidAuthTokenError
             else:
-                self._token_cache[token] = identity
+                self._token_cache.add(token, identity)
         return identity
 
     def user_of(self, connection: ClientIdentity, head: RequestHeaders) -> str:
@@ -362,49 +352,35 @@ class Authenticator:
         self.wait_for_token(index, parked.resume)
 
     def authorize_reads(
-        self, path: str, calls: list[UnaryCall], check: Callable[[AuthIdentity | None, bytes], None]
+        self, path: str, calls: list[UnaryCall], key_of: Callable[[bytes], bytes]
     ) -> list[UnaryCall]:
-        """Authenticates and authorizes read calls, and returns those that may be served now.
+        """Authenticates and authorizes reads of one key, and returns those that may be served now.
 
         Any other call fails, or waits until this member has applied the log entry that issued its
-        token. `check` parses a request and raises `AuthError` if the user may not read its keys.
-        Successful checks are cached until the auth store changes.
+        token. `key_of` returns the key of a serialized request. Auth must be enabled.
         """
         admitted: list[UnaryCall] = []
         last: UnaryClient | None = None
         last_head: RequestHeaders | None = None
-        identity: AuthIdentity | None = None
-        permitted: set[bytes] = set()
+        readable = IntervalSet(())
         for call in calls:
             connection, stream, head, message = call
             try:
                 if connection is not last or head is not last_head:
                     identity = self.identify_call(connection, head)
-                    permitted = self._permitted_reads_of(identity)
+                    readable = self.store.permitted_keys(identity, READ)
                     last = connection
                     last_head = head
-                if message not in permitted:
-                    check(identity, message)
-                    if (
-                        len(message) <= _MAX_CACHED_READ_BYTES
-                        and len(permitted) < _MAX_CACHED_READS_PER_IDENTITY
-                    ):
-                        permitted.add(message)
             except TokenAheadError as ahead:
                 self._park(path, call, ahead.index)
             except AuthError as error:
                 connection.fail(stream, errors.status_of(error))
             else:
-                admitted.append(call)
+                if readable.covers(key_of(message), b""):
+                    admitted.append(call)
+                else:
+                    connection.fail(stream, errors.PERMISSION_DENIED)
         return admitted
-
-    def _permitted_reads_of(self, identity: AuthIdentity | None) -> set[bytes]:
-        permitted = self._permitted_reads.get(identity)
-        if permitted is None:
-            if len(self._permitted_reads) >= _MAX_CACHED_IDENTITIES:
-                self._permitted_reads.clear()
-            permitted = self._permitted_reads[identity] = set()
-        return permitted
 
 
 def _admit_anonymous(call: UnaryCall, rejection: Status) -> bool:

@@ -13,8 +13,7 @@ from rusd.mvcc.store.errors import BackendError
 from rusd.node.read_barrier import ReadScope
 from rusd.pb.rpc_pb2 import RangeRequest
 from rusd.runtime.steps import ITERATION_BUDGET_S
-from rusd.statemachine.authorizer import READ
-from rusd.wire.service import AuthIdentity, UnaryCall
+from rusd.wire.service import UnaryCall
 
 _RANGE_PATH: Final = "/etcdserverpb.KV/Range"
 
@@ -109,9 +108,7 @@ class PointGets:
 
     def _read(self, calls: list[UnaryCall]) -> None:
         if self._auth_store.enabled:
-            calls = self._pipeline.authenticator.authorize_reads(
-                _RANGE_PATH, calls, self._authorize
-            )
+            calls = self._pipeline.authenticator.authorize_reads(_RANGE_PATH, calls, key_of)
         keyspace = self._keyspace
         header = self._headers.encode(keyspace.revision)
         max_disk_s = keyspace.disk.total_s + ITERATION_BUDGET_S
@@ -139,9 +136,6 @@ class PointGets:
             client.reply(
                 tag, header if encoded_kv is None else header + encoded_kv + _COUNT_OF_ONE_FIELD
             )
-
-    def _authorize(self, identity: AuthIdentity | None, message: bytes) -> None:
-        self._auth_store.check(identity, READ, key_of(message), b"")
 
     def _is_small(self, request: RangeRequest) -> bool:
         return self._keyspace.size_of(request.key) <= _MAX_SMALL_BYTES

@@ -17,6 +17,7 @@ from jwt.types import Options
 from rusd.auth.errors import InvalidAuthTokenError, TokenOptionsError, VerifyOnlyError
 from rusd.auth.simple_tokens import DEFAULT_TOKEN_TTL_S, TokenRecord
 from rusd.auth.store import AuthIdentity
+from rusd.auth.token_cache import TokenCache
 from rusd.config.go_literals import parse_duration
 
 _HASH_BITS: Final = ("256", "384", "512")
@@ -27,7 +28,6 @@ SIGN_METHODS: Final = (
 )
 JWT_OPTIONS: Final = ("sign-method", "pub-key", "priv-key", "ttl")
 
-_MAX_CACHED_TOKENS: Final = 10_000
 _AUTH_REVISION_LIMIT: Final = 2**63
 
 _DECODE_OPTIONS: Final[Options] = {
@@ -64,19 +64,16 @@ class JwtTokens:
         self._clock = clock
         keys = _load_keys(self._method, options.get("pub-key", ""), options.get("priv-key", ""))
         self._sign_key, self._verify_key = keys
-        self._verified_tokens: dict[str, tuple[AuthIdentity, float]] = {}
+        self._verified_tokens: TokenCache[tuple[AuthIdentity, float]] = TokenCache()
         """Identity and expiry by token. Cached because verifying a signature takes 50 to 500 us."""
 
     def resolve(self, token: str) -> AuthIdentity:
-        cached = self._verified_tokens.get(token)
+        cached = self._verified_tokens.entries.get(token)
         if cached is None:
             cached = self._verify(token)
-            if len(self._verified_tokens) >= _MAX_CACHED_TOKENS:
-                self._verified_tokens.clear()
-            self._verified_tokens[token] = cached
+            self._verified_tokens.add(token, cached)
         identity, expires = cached
         if expires <= self._clock():
-            self._verified_tokens.pop(token, None)
             raise InvalidAuthTokenError
         return identity
 

@@ -19,9 +19,9 @@ def is_valid_range(key: bytes, range_end: bytes) -> bool:
 
 
 class IntervalSet:
-    """A union of key ranges. Adjacent ranges merge: [a, b) and [b, c) cover [a, c)."""
+    """An immutable union of key ranges. Adjacent ranges merge: [a, b) and [b, c) cover [a, c)."""
 
-    __slots__ = ("_ends", "_starts")
+    __slots__ = ("__weakref__", "_ends", "_starts")
 
     def __init__(self, ranges: Iterable[tuple[bytes, bytes]]) -> None:
         """`ranges` are (key, range_end) pairs, in any order."""

@@ -134,8 +134,13 @@ class AuthStore:
         self, identity: AuthIdentity | None, access: AccessType, key: bytes, range_end: bytes
     ) -> None:
         """Raises an `AuthError` unless auth is disabled or the user may access the whole range."""
-        if not self.enabled:
-            return
+        if self.enabled and not self.permitted_keys(identity, access).covers(key, range_end):
+            raise errors.PermissionDeniedError
+
+    def permitted_keys(self, identity: AuthIdentity | None, access: AccessType) -> IntervalSet:
+        """Returns the keys that a user may access while auth is enabled. The same object is
+        returned until the store changes. Raises an `AuthError` if the identity is not valid.
+        """
         if identity is None:
             raise errors.UserEmptyError
         name, revision = identity
@@ -147,8 +152,7 @@ class AuthStore:
             if user is None:
                 raise errors.PermissionDeniedError
             permissions = self._permission_cache[name] = self._merge_permissions(user)
-        if not permissions[access].covers(key, range_end):
-            raise errors.PermissionDeniedError
+        return permissions[access]
 
     def check_admin(self, identity: AuthIdentity | None) -> None:
         """Raises an `AuthError` unless auth is disabled or the user currently has the root role."""

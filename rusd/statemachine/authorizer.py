@@ -17,7 +17,7 @@ from rusd.mvcc.execution.txn import (
 )
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
 from rusd.runtime.steps import Steps
-from rusd.statemachine.lessor import Lease, LeaseWriteCheck, Lessor
+from rusd.statemachine.lessor import LeaseWriteCheck, Lessor
 
 _KEYS_PER_STEP: Final = 2000
 """How many keys have their permissions checked before yielding to the event loop: about 2 ms of
@@ -105,7 +105,7 @@ class Authorizer:
         for writes, key, end, lease in required:
             check(identity, WRITE if writes else READ, key, end)
             if lease:
-                self._check_attach(identity, lease, key)
+                self._check_lease_keys(identity, lease)
 
     # Leases.
 
@@ -115,8 +115,7 @@ class Authorizer:
         As in etcd, root may do anything with leases, even with a token from an older auth revision.
         """
         self.check_user(identity)
-        if lease in self._lessor and not self.store.is_root(identity):
-            self._check_lease_keys(identity, self._lessor.get(lease))
+        self._check_lease_keys(identity, lease)
 
     def check_lease_read(
         self, identity: AuthIdentity | None, keys: Iterable[Iterable[bytes]]
@@ -141,39 +140,23 @@ class Authorizer:
                     budget = _KEYS_PER_STEP
                     yield None
 
-    def _check_attach(self, identity: AuthIdentity | None, lease: int, key: bytes) -> None:
-        """Raises `AuthError` unless the user may write all keys already attached to `lease`, which
-        attaching `key` requires.
+    def _check_lease_keys(self, identity: AuthIdentity | None, lease_id: int) -> None:
+        """Requires write permission on all keys of a lease, if it exists.
 
-        The caller must have checked write permission on `key` itself.
+        Without the cached result, every key added to a large lease would cost a check of all.
         """
-        if lease in self._lessor:
-            live_lease = self._lessor.get(lease)
-            cached = self._check_lease_keys(identity, live_lease)
-            if cached is not None and key not in live_lease.keys:
-                cached.pending_keys.add(key)
-
-    def _check_lease_keys(
-        self, identity: AuthIdentity | None, lease: Lease
-    ) -> LeaseWriteCheck | None:
-        """Requires write permission on all of a lease's keys, and returns the cached success.
-
-        Without the cache, every key added to a large lease would cost a check of all its keys.
-        """
-        checks = lease.write_checks
-        revision = self.store.revision
-        # The cached check is valid for the current auth revision only, not for older tokens.
-        if checks is not None and identity is not None and identity.revision >= revision:
-            cached = checks.get(identity.user)
-            if cached is not None and cached.is_valid(lease, revision):
-                return cached
-        check = self.store.check
-        for key in lease.keys:
-            check(identity, WRITE, key, b"")
-        # Without auth nothing was checked, and enabling it keeps the auth revision.
-        if identity is None or not self.store.enabled or len(lease.keys) <= 1:
-            return None
-        if checks is None or len(checks) >= len(lease.keys):
-            checks = lease.write_checks = {}
-        checks[identity.user] = LeaseWriteCheck(revision, lease.attach_count)
-        return checks[identity.user]
+        if not self.store.enabled or lease_id not in self._lessor or self.store.is_root(identity):
+            return
+        lease = self._lessor.get(lease_id)
+        if not lease.keys:
+            return
+        permitted = self.store.permitted_keys(identity, WRITE)
+        last = lease.write_check
+        keys = lease.keys
+        if last is not None and last.permitted() is permitted:
+            keys = last.unchecked_keys
+        for key in keys:
+            if not permitted.covers(key, b""):
+                raise PermissionDeniedError
+        if keys and len(lease.keys) > 1:
+            lease.write_check = LeaseWriteCheck(permitted)

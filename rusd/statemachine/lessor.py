@@ -14,7 +14,9 @@ from heapq import heapify, heappop, heappush
 from math import ceil
 from struct import Struct
 from typing import Any, Final, NamedTuple
+from weakref import ref
 
+from rusd.auth.permissions import IntervalSet
 from rusd.runtime.histogram import Histogram, exponential_buckets
 
 _TTL_BUCKETS_S: Final = exponential_buckets(1, 2, 24)
@@ -65,38 +67,15 @@ class LeaseExpireRequest(NamedTuple):
 
 
 class LeaseWriteCheck:
-    """A cached result: one user may write all keys of one lease."""
+    """A cached result: a set of permitted keys covers all of a lease's keys but the unchecked."""
 
-    __slots__ = ("attach_count", "auth_revision", "pending_keys")
+    __slots__ = ("permitted", "unchecked_keys")
 
-    def __init__(self, revision: int, attached: int) -> None:
-        self.auth_revision = revision
-        self.attach_count = attached
-        self.pending_keys: set[bytes] = set()
-        """Keys that the user has asked to attach to the lease since this result was cached, and is
-        known to have write permission on.
-
-        Some of those requests may have failed, and other users may have attached other keys in the
-        meantime.
-        """
-
-    def is_valid(self, lease: "Lease", revision: int) -> bool:
-        """Returns whether the cached result, that the user may write all keys of `lease`, still
-        holds.
-
-        It does if the auth `revision` is unchanged, and the keys attached since are none or exactly
-        `pending_keys`.
-        """
-        if self.auth_revision != revision:
-            return False
-        if (
-            self.attach_count + len(self.pending_keys) != lease.attach_count
-            or not self.pending_keys <= lease.keys
-        ):
-            return self.attach_count == lease.attach_count
-        self.attach_count = lease.attach_count
-        self.pending_keys.clear()
-        return True
+    def __init__(self, permitted: IntervalSet) -> None:
+        self.permitted = ref(permitted)
+        """The set never changes, so the result cannot go stale. An auth change replaces it."""
+        self.unchecked_keys: set[bytes] = set()
+        """The lease's keys that were attached since the check."""
 
 
 @dataclass(slots=True)
@@ -125,12 +104,8 @@ class Lease:
     proposed but not yet applied.
     """
     keys: set[bytes] = field(default_factory=set)
-    attach_count: int = 0
-    """How many times a key has been attached to the lease. Cached permission checks use it to
-    detect new keys.
-    """
-    write_checks: dict[str, LeaseWriteCheck] | None = None
-    """`Authorizer`'s cache, by user name. It takes at most as many users as the lease has keys."""
+    write_check: LeaseWriteCheck | None = None
+    """The latest successful check by `Authorizer`."""
     inherited_ttl: int = 0
     """The lease's checkpointed remaining TTL, in seconds, at the time this member became the
     leader.
@@ -266,7 +241,8 @@ class Lessor:
         if key not in found.keys:
             self._undo_log.append((found.keys.discard, (key,)))
             found.keys.add(key)
-            found.attach_count += 1
+            if found.write_check is not None:
+                found.write_check.unchecked_keys.add(key)
 
     def detach(self, lease: int, key: bytes) -> None:
         """Detaches a key from a lease, if it is attached."""
@@ -274,6 +250,8 @@ class Lessor:
         if found is not None and key in found.keys:
             self._undo_log.append((found.keys.add, (key,)))
             found.keys.discard(key)
+            if found.write_check is not None:
+                found.write_check.unchecked_keys.discard(key)
 
     def detach_all(self, lease: int, keys: list[bytes]) -> None:
         """Detaches many keys from one lease with a single undo record."""
@@ -281,6 +259,7 @@ class Lessor:
         if found is not None:
             self._undo_log.append((found.keys.update, (keys,)))
             found.keys.difference_update(keys)
+            found.write_check = None
 
     def commit(self) -> None:
         """Marks the changes so far as written to the backend, so that `rollback` keeps them."""
@@ -293,7 +272,7 @@ class Lessor:
         for function, arguments in steps:
             function(*arguments)
         for lease in self._leases.values():
-            lease.write_checks = None  # they may be about keys or permissions that were undone
+            lease.write_check = None  # undone detachments bring back keys that it has not seen
 
     def _undo_revoke(self, lease: Lease) -> None:
         self._leases[lease.id] = lease

@@ -1,21 +1,22 @@
 """Authentication of calls by token and certificate, and the access levels of methods."""
 
+import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from itertools import count
 from pathlib import Path
 
 import pytest
 
 from rusd.api import errors
+from rusd.auth.errors import AuthError
 from rusd.auth.simple_tokens import SimpleTokens, TokenRecord, secret_digest
-from rusd.auth.store import AuthIdentity
+from rusd.auth.store import AccessType, AuthIdentity
 from rusd.node.linearizable_read import ReadCallback
 from rusd.pb.rpc_pb2 import PutRequest
 from rusd.statemachine.entry import RequestKind
 from rusd.wire.grpc import Status
-from rusd.wire.service import (
-    RequestHeaders,
-)
+from rusd.wire.service import RequestHeaders, UnaryCall
 from tests.support.api.interceptor_harness import (
     AUTHENTICATE,
     DEFRAGMENT,
@@ -153,6 +154,65 @@ async def test_revoked_token_is_rejected_immediately(tmp_path: Path) -> None:
         await harness.users.disable()
         await harness.users.enable()
         assert await harness.call_once(PUT, metadata) == errors.INVALID_AUTH_TOKEN
+
+
+async def test_batches_are_admitted_as_each_call_would_be_alone(tmp_path: Path) -> None:
+    """Tokens are cached, and adjacent calls with the same headers share one lookup."""
+    seed = random.randrange(1 << 32)
+    print("seed", seed)
+    rng = random.Random(seed)
+    async with authenticating_member(tmp_path) as harness:
+        authenticator = harness.authenticator
+        authenticator._now = harness.clock
+        users = harness.users
+        heads = [RequestHeaders(b"", {})]
+        clients = [ResponseRecorder(), ResponseRecorder()]
+        clients[0].common_name = "reader"
+        tags = count()
+
+        def plain_outcome(call: UnaryCall, *, reads: bool) -> AuthIdentity | Status | None:
+            client, _, head, key = call
+            identity: AuthIdentity | None
+            try:
+                if b"token" in head.metadata:
+                    identity = harness.tokens.resolve(head.metadata[b"token"].decode())
+                else:
+                    identity = users.identity(client.common_name)
+                if reads:
+                    users.store.check(identity, AccessType.READ, key, b"")
+            except AuthError as error:
+                return errors.status_of(error)
+            return None if reads else identity
+
+        for step in range(150):
+            change = rng.randrange(8)
+            if change < 2:
+                token = harness.log_in(rng.choice(["reader", "both", "root"]), f"secret{step}")
+                heads = [heads[0], *heads[1:][-3:], RequestHeaders(b"", {b"token": token})]
+            elif change == 2:
+                harness.clock.now += rng.choice([1, TOKEN_TTL_S / 2, TOKEN_TTL_S])
+            elif change == 3 and any(x.key == b"x" for x in users.store.permissions("reader")):
+                await users.revoke("reader", b"x")
+            elif change == 3:
+                await users.grant("reader", READ, b"x")
+            elif change == 4 and step % 3 == 0:
+                await users.delete("both")
+                await users.add("both")
+            calls: list[UnaryCall] = []
+            for _ in range(4):
+                client = rng.choice(clients)
+                head = rng.choice(heads)
+                calls += [(client, next(tags), head, key) for key in rng.sample([b"a", b"x"], 2)]
+            reads = rng.random() < 0.5
+            if reads:
+                admitted = authenticator.authorize_reads(PUT, calls, bytes)
+            else:
+                admitted = authenticator.authenticate_calls(PUT, calls)
+            outcomes: dict[int, object] = {tag: each.identity for each, tag, _, _ in admitted}
+            for client in clients:
+                outcomes |= client.responses
+                client.responses.clear()
+            assert outcomes == {call[1]: plain_outcome(call, reads=reads) for call in calls}
 
 
 async def test_identity_has_current_auth_revision(tmp_path: Path) -> None:

@@ -3,6 +3,7 @@
 import base64
 import hmac
 import json
+import tracemalloc
 import warnings
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -13,6 +14,8 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
+from hypothesis import given
+from hypothesis import strategies as st
 
 from rusd.auth.errors import TokenOptionsError, VerifyOnlyError
 from rusd.auth.jwt_tokens import SIGN_METHODS, JwtTokens
@@ -46,8 +49,8 @@ class OffsetClock:
 def hs256(directory: Path, clock: OffsetClock | None = None, **options: str) -> JwtTokens:
     path = directory / "secret"
     path.write_text(SECRET)
-    given = {"sign-method": "HS256", "priv-key": str(path), **options}
-    return JwtTokens(given, clock or OffsetClock())
+    flags = {"sign-method": "HS256", "priv-key": str(path), **options}
+    return JwtTokens(flags, clock or OffsetClock())
 
 
 @pytest.mark.parametrize(
@@ -109,15 +112,37 @@ def test_cached_jwt_expires(tmp_path: Path) -> None:
     assert tokens.resolve(token) == ALICE
     clock.offset_s = 301
     assert not accepts_token(tokens, token)
-    assert not tokens._verified_tokens
 
 
-def test_jwt_cache_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rusd.auth.jwt_tokens._MAX_CACHED_TOKENS", 3)
+def test_jwt_cache_is_bounded_in_bytes(tmp_path: Path) -> None:
     tokens = hs256(tmp_path)
-    for revision in range(10):
-        assert accepts_token(tokens, tokens.sign(AuthIdentity("a", revision)))
-        assert len(tokens._verified_tokens) <= 3
+    tracemalloc.start()
+    try:
+        for revision in range(70):
+            identity = AuthIdentity("a" * 100_000, revision)
+            assert tokens.resolve(tokens.sign(identity)) == identity
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 10 << 20
+
+
+@given(st.lists(st.tuples(st.integers(0, 3), st.sampled_from([0, 0, 0, 50, 150])), max_size=20))
+def test_cached_jwt_agrees_with_a_new_provider(
+    tmp_path_factory: pytest.TempPathFactory, steps: list[tuple[int, int]]
+) -> None:
+    directory = tmp_path_factory.mktemp("keys")
+    clock = OffsetClock()
+    tokens = hs256(directory, clock)
+    issued: list[str] = []
+    for number, wait_s in steps:
+        issued.append(tokens.sign(AuthIdentity(f"user{number}", len(issued))))
+        clock.offset_s += wait_s
+        token = issued[number % len(issued)]
+        plain = hs256(directory, clock)
+        is_valid = accepts_token(plain, token)
+        assert accepts_token(tokens, token) == is_valid
+        assert not is_valid or tokens.resolve(token) == plain.resolve(token)
 
 
 CLAIMS: dict[str, Any] = {"username": "alice", "revision": 5}

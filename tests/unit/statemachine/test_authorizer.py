@@ -1,17 +1,19 @@
 """Tests that permissions are checked when a request is applied, identically on all members."""
 
+import tracemalloc
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import example, given
+from hypothesis import given
 from hypothesis import strategies as st
 
 from rusd.api import errors
 from rusd.auth.errors import AuthOldRevisionError, PermissionDeniedError
+from rusd.auth.permissions import IntervalSet
 from rusd.auth.store import AuthStore
 from rusd.mvcc.execution.fast_path import CompareAndPut
 from rusd.mvcc.execution.txn import TxnPlan
@@ -285,14 +287,11 @@ async def test_active_alarm_does_not_disable_permission_checks(
 
 
 KEYS = [b"a", b"b", b"c", b"d"]
+ACTIONS = ["put", "fails", "renew", "detach", "detach all", "foreign", "toggle", "commit", "undo"]
 STEPS = st.lists(
-    st.one_of(
-        st.tuples(st.just("put"), st.sampled_from(["one", "two"]), st.sampled_from(KEYS)),
-        st.tuples(st.just("fails"), st.sampled_from(["one", "two"]), st.sampled_from(KEYS)),
-        st.tuples(st.just("detach"), st.just(""), st.sampled_from(KEYS)),
-        st.tuples(st.just("foreign"), st.just(""), st.sampled_from(KEYS)),
-    ),
-    max_size=30,
+    st.tuples(st.sampled_from(ACTIONS), st.sampled_from(["one", "two"]), st.sampled_from(KEYS)),
+    min_size=30,
+    max_size=60,
 )
 
 
@@ -318,51 +317,77 @@ def new_authorizer(**ends: bytes) -> tuple[AuthStore, Lessor, Authorizer]:
 
 
 @given(STEPS)
-@example([("fails", "one", b"a"), ("foreign", "", b"c"), ("put", "one", b"b")])
-def test_cached_lease_check_agrees_with_full_check(
-    steps: list[tuple[str, str, bytes]],
-) -> None:
-    """A permitted put may still fail, and other users attach and detach keys in between."""
-    store, lessor, authorizer = new_authorizer(one=b"c", two=b"e")
+def test_cached_lease_check_agrees_with_full_check(steps: list[tuple[str, str, bytes]]) -> None:
+    """A permitted put may still fail. Meanwhile keys come and go, and permissions change."""
+    store, lessor, authorizer = new_authorizer(one=b"b", two=b"b")
+    lessor.commit()
+    writable = {user: {b"0", b"1", b"a"} for user in ("one", "two")}
     for action, user, key in steps:
-        if action == "detach":
-            lessor.detach(7, key)
-            continue
-        if action == "foreign":
-            lessor.attach(7, key)
-            continue
-        allowed = {b"a", b"b"} if user == "one" else set(KEYS)
-        permitted = key in allowed and lessor.get(7).keys <= {*allowed, b"0", b"1"}
-        if permitted:
-            authorizer.check_put(store.identity(user), PutRequest(key=key, lease=7))
-            if action == "put":
-                lessor.attach(7, key)
-        else:
-            with pytest.raises(PermissionDeniedError):
+        if action in ("put", "fails"):
+            is_permitted = {key, *lessor.get(7).keys} <= writable[user]
+            with nullcontext() if is_permitted else pytest.raises(PermissionDeniedError):
                 authorizer.check_put(store.identity(user), PutRequest(key=key, lease=7))
+            if action == "put" and is_permitted:
+                lessor.attach(7, key)
+        elif action == "detach":
+            lessor.detach(7, key)
+        elif action == "detach all":
+            lessor.detach_all(7, sorted(lessor.get(7).keys - {b"0", b"1", key}))
+        elif action == "foreign":
+            lessor.attach(7, key)
+        elif action == "toggle" and key != b"a":
+            if key in writable[user]:
+                store.revoke_permission(user, key, b"")
+            else:
+                store.grant_permission(user, Permission(permType=Permission.WRITE, key=key))
+            writable[user] ^= {key}
+        elif action == "commit":
+            lessor.commit()
+        elif action == "undo":
+            lessor.rollback()
+        if action != "fails":
+            is_permitted = lessor.get(7).keys <= writable[user]
+            with nullcontext() if is_permitted else pytest.raises(PermissionDeniedError):
+                authorizer.check_lease_write(store.identity(user), 7)
 
 
-def test_attaching_key_does_not_recheck_all_lease_keys(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_attaching_key_does_not_recheck_all_lease_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     store, lessor, authorizer = new_authorizer(one=b"b")
     check_count = 0
-    check = store.check
+    covers = IntervalSet.covers
 
-    def counted(*args: Any) -> None:
+    def counted(*args: Any) -> bool:
         nonlocal check_count
         check_count += 1
-        check(*args)
+        return covers(*args)
 
-    monkeypatch.setattr(store, "check", counted)
+    monkeypatch.setattr(IntervalSet, "covers", counted)
     for number in range(1000):
-        key = b"a%d" % number
+        key = b"a%d" % (number % 500)
         authorizer.check_put(store.identity("one"), PutRequest(key=key, lease=7))
+        lessor.detach(7, key)  # as an overwrite does
         lessor.attach(7, key)
-    assert check_count == 1002
+    assert check_count == 2001
     store.grant_permission("one", Permission(permType=Permission.READ, key=b"x"))
     authorizer.check_lease_write(store.identity("one"), 7)
-    assert check_count == 2004, "an auth change invalidates the cache"
+    assert check_count == 2503, "an auth change invalidates the cache"
+
+
+def test_lease_check_keeps_no_key_that_the_lease_lacks() -> None:
+    store, lessor, authorizer = new_authorizer(one=b"b")
+    tracemalloc.start()
+    try:
+        for number in range(100):
+            request = PutRequest(key=b"a%d" % number + bytes(10_000), lease=7)
+            authorizer.check_put(store.identity("one"), request)  # the put then fails
+        for number in range(100):
+            lessor.attach(7, b"a%d" % number + bytes(10_000))
+            lessor.detach(7, b"a%d" % number + bytes(10_000))
+        lessor.commit()
+        kept_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert kept_bytes < 100_000
 
 
 def test_stale_token_is_rejected_despite_cached_lease_check() -> None:
