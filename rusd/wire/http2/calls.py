@@ -61,9 +61,9 @@ if TYPE_CHECKING:
 
 _WAITING_CALL_BYTES: Final = 512
 """Added to the size of a waiting request. With its `Stream`, such a call takes 3.6 kB."""
-_USUAL_HEADER_BLOCK_BYTES: Final = 512
-_HEADER_EXPANSION: Final = 4
-"""About how many times larger than its block a decoded header list is."""
+_USUAL_HEADER_LIST_BYTES: Final = 1024
+_HEADER_EXPANSION: Final = 2
+"""About how many times larger in memory a header list is than its size in RFC 9113."""
 _TABLE_ENTRY_BYTES: Final = 100
 """Estimated memory used to track a stream that has no `Stream` object: a simple unary call, or the
 ID of a recently reset stream.
@@ -324,11 +324,11 @@ class CallTable:
 
     # --- requests ----------------------------------------------------------------------------
 
-    def count_header_block(self, size: int) -> None:
-        """Counts a decoded header block towards the memory budget, if it is unusually large. Any
-        open call may be the one that keeps it.
+    def count_header_list(self, size: int) -> None:
+        """Counts a decoded header list towards the memory budget, if it is unusually large. Any
+        open call may be the one that keeps it. Its block may be far smaller.
         """
-        if size > _USUAL_HEADER_BLOCK_BYTES:
+        if size > _USUAL_HEADER_LIST_BYTES:
             self._large_header_bytes = max(self._large_header_bytes, _HEADER_EXPANSION * size)
             self._large_header_count = min(self._large_header_count, len(self._calls)) + 1
             self._memory.record_buffered(_HEADER_EXPANSION * size)
@@ -817,6 +817,7 @@ class CallTable:
         streams = (
             STREAM_OVERHEAD_BYTES * self.streams.full_stream_count
             + _TABLE_ENTRY_BYTES * self.streams.lightweight_entry_count
+            + _USUAL_HEADER_LIST_BYTES * (len(self._calls) - self.streams.full_stream_count)
             + self._large_header_bytes * min(self._large_header_count, len(self._calls))
         )
         responses = self.outbound.queued_bytes + self.outbound.pinned_bytes + self.unsent_bytes

@@ -262,7 +262,7 @@ class Http2Connection:
                 else:
                     route = self._header_decoder.decode(block)
                     budget -= length >> 6
-                    calls.count_header_block(length)
+                    calls.count_header_list(self._header_decoder.list_bytes)
                 if route.batch is not None:
                     streams.last_stream_id = stream_id
                     call = open_calls[stream_id] = OpenCall(route, HEADERS_RECEIVED)
@@ -386,10 +386,8 @@ class Http2Connection:
         # Decode the block even if the stream is rejected, because it may update HPACK's dynamic
         # table.
         if stream_id > self._streams.last_stream_id:
-            route = self._header_decoder.route_cache.get(block) or self._header_decoder.decode(
-                block
-            )
-            self.calls.count_header_block(len(block))
+            route = self._header_decoder.decode(block)
+            self.calls.count_header_list(self._header_decoder.list_bytes)
             self._open_stream(stream_id, route, end_stream=end_stream)
             return
         fields = self._header_decoder.decode_fields(block)

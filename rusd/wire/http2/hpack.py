@@ -15,7 +15,7 @@ from hpack.huffman_table import (
 from hpack.table import HeaderTable
 
 from rusd.wire.http2.frames import ErrorCode, Http2ConnectionError
-from rusd.wire.http2.router import HeaderField, Router, RouteResult, header_list_bytes
+from rusd.wire.http2.router import HeaderField, Router, RouteResult
 from rusd.wire.limits import ServerLimits
 
 _STATIC_TABLE: Final = [HeaderField(name, value) for name, value in HeaderTable.STATIC_TABLE]
@@ -50,6 +50,8 @@ class HeaderDecoder:
         self._max_table_bytes = _MAX_TABLE_BYTES
         self._has_changed_table = False
         """Whether the last block changed the dynamic table."""
+        self.list_bytes = 0
+        """The size of the last block's header list (RFC 9113 section 6.5.2)."""
         self.route_cache: dict[bytes, RouteResult] = {}
         """The routes of the accepted blocks that were decoded since the dynamic table last changed.
         It is only ever cleared in place.
@@ -61,9 +63,9 @@ class HeaderDecoder:
         response that rejects it. Raises Http2ConnectionError if the block is invalid.
         """
         fields = self.decode_fields(block)
-        route = self._router.route(fields)
+        route = self._router.route(fields, self.list_bytes)
         if not self._has_changed_table and route.rejection is None:
-            size = len(block) + header_list_bytes(fields)
+            size = len(block) + self.list_bytes
             if self._cache_bytes + size > _MAX_CACHE_BYTES:
                 self._clear_cache()
             if size <= _MAX_CACHE_BYTES:
@@ -78,7 +80,7 @@ class HeaderDecoder:
         self._has_changed_table = False
         fields: list[HeaderField] = []
         position = 0
-        free_bytes = self._max_list_bytes
+        self.list_bytes = 0
         while position < len(block):
             first = block[position]
             if first & 0x80:  # an indexed field
@@ -104,8 +106,8 @@ class HeaderDecoder:
                     self._table_bytes += field.size_bytes
                     self._on_table_change()
             fields.append(field)
-            free_bytes -= field.size_bytes
-            if free_bytes < 0:
+            self.list_bytes += field.size_bytes
+            if self.list_bytes > self._max_list_bytes:
                 text = "header list far over the limit"
                 raise Http2ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, text)
         return fields

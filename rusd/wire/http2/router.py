@@ -86,14 +86,6 @@ _EMPTY_HEADERS: Final = RequestHeaders(b"", {})
 HEADERS_TOO_LARGE: Final = encode_http_error(b"431")
 
 
-def header_list_bytes(fields: list[HeaderField]) -> int:
-    """Returns the size of a header list, as RFC 9113 section 6.5.2 defines it."""
-    size = 0
-    for field in fields:
-        size += field.size_bytes
-    return size
-
-
 class Router:
     """Routes request headers to methods."""
 
@@ -114,11 +106,11 @@ class Router:
         self._stream_methods = {method.path.encode(): method for method in streams}
         self._services = {path.rsplit(b"/", 1)[0] for path in (*batches, *self._stream_methods)}
 
-    def route(self, fields: list[HeaderField]) -> RouteResult:
+    def route(self, fields: list[HeaderField], list_bytes: int) -> RouteResult:
         """Returns the method that a request with the headers `fields` calls, or the error response
-        that rejects it.
+        that rejects it. `list_bytes` is the sum of their sizes.
         """
-        if header_list_bytes(fields) > self._max_header_bytes:
+        if list_bytes > self._max_header_bytes:
             return RouteResult(_EMPTY_HEADERS, rejection=HEADERS_TOO_LARGE)
         try:
             pseudo, metadata = validate_headers(fields)

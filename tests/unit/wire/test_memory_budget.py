@@ -5,6 +5,7 @@ import logging
 from contextlib import suppress
 from dataclasses import dataclass
 
+import hpack
 import pytest
 
 from rusd.wire.http2 import frames
@@ -204,6 +205,18 @@ async def test_large_headers_of_open_calls_count() -> None:
     client = InMemoryConnection()
     await client.feed(*(client.headers(n, "Echo", ("x", f"{n}" * 5000)) for n in (1, 3, 5)))
     assert client.connection.buffered_bytes > 15_000
+
+
+async def test_headers_that_refer_to_the_dynamic_table_count_in_full() -> None:
+    """A reference takes one byte, but a call keeps the field even after its eviction."""
+    client = InMemoryConnection()
+    encoder = hpack.Encoder()
+    fields = [(":method", "POST"), (":scheme", "http"), (":path", "/test.Test/Echo")]
+    fields += [("content-type", "application/grpc"), *((f"x{n}", "") for n in range(80))]
+    for stream_id in range(1, 201, 2):
+        block = encoder.encode([*fields, hpack.NeverIndexedHeaderTuple("id", f"{stream_id}")])
+        await client.feed(frames.encode_frame(frames.HEADERS, frames.END_HEADERS, stream_id, block))
+    assert client.connection.buffered_bytes > 100 * 80 * 50
 
 
 async def test_other_traffic_does_not_let_a_connection_hold_memory_forever() -> None:

@@ -48,10 +48,9 @@ async def test_incomplete_and_reset_streams_count_as_memory() -> None:
     memory = InMemoryConnection()
     ids = range(1, 201, 2)
     await memory.feed(*(memory.headers(each, "Echo") for each in ids))
-    opened = memory.connection.buffered_bytes
-    assert opened >= 10_000
+    assert memory.connection.buffered_bytes >= 100_000  # each may have headers of its own
     await memory.feed(*(frames.encode_rst_stream(each, ErrorCode.CANCEL) for each in ids))
-    assert memory.connection.buffered_bytes >= opened  # their ids are remembered
+    assert memory.connection.buffered_bytes >= 10_000  # their ids are remembered
 
 
 async def test_abandoned_calls_count_until_service_responds() -> None:
