@@ -26,7 +26,7 @@ from rusd.membership.upgrade_finalizer import FinalizationError, UpgradeFinalize
 from rusd.membership.upgrade_status import newest_version, upgrade_steps
 from rusd.node.election_log import ElectionLog
 from rusd.node.remediation_log import RemediationLog
-from rusd.node.response_header import ResponseHeaderCache
+from rusd.node.response_header import ResponseHeaderEncoder
 from rusd.pb import overview_pb2 as pb
 from rusd.pb.rpc_pb2 import AlarmResponse, Member, StatusResponse
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
@@ -53,7 +53,7 @@ class ClusterStatusService:
         maintenance: MaintenanceService,
         membership: Membership,
         peers: PeerTransport,
-        headers: ResponseHeaderCache,
+        headers: ResponseHeaderEncoder,
         finalizer: UpgradeFinalizer,
         feature_level: FeatureLevel,
         remediations: RemediationLog,

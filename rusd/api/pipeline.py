@@ -37,7 +37,7 @@ from rusd.mvcc.store.errors import BackendError
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.node.proposer import Proposer
 from rusd.node.read_barrier import ReadBarrier, ReadScope
-from rusd.node.response_header import ResponseHeaderCache
+from rusd.node.response_header import ResponseHeaderEncoder
 from rusd.pb.rpc_pb2 import RangeRequest
 from rusd.runtime.fair_semaphore import FairSemaphore
 from rusd.runtime.log import Logger
@@ -160,7 +160,7 @@ class Pipeline:
         proposer: Proposer,
         keyspace: Keyspace,
         barrier: ReadBarrier,
-        headers: ResponseHeaderCache,
+        headers: ResponseHeaderEncoder,
         authenticator: Authenticator,
         memory: MemoryBudget,
         slow_request_s: float,

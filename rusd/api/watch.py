@@ -20,7 +20,7 @@ from rusd.mvcc.store.errors import BackendError, CorruptBackendError
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.mvcc.watch.hub import Watcher, WatchHub
 from rusd.mvcc.watch.watch_events import EventChunk, WatchFilter, split_into_fragments
-from rusd.node.response_header import ResponseHeaderCache
+from rusd.node.response_header import ResponseHeaderEncoder
 from rusd.pb.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 from rusd.statemachine.authorizer import READ
 from rusd.wire.grpc import Status
@@ -56,7 +56,7 @@ class WatchService:
         self,
         keyspace: Keyspace,
         hub: WatchHub,
-        headers: ResponseHeaderCache,
+        headers: ResponseHeaderEncoder,
         max_response_bytes: int,
         progress_interval: float,
         authenticator: Authenticator,
@@ -153,7 +153,6 @@ class WatchStream:
         self._user = StreamIdentity(service.authenticator, stream)
         self._auth_store = service.authenticator.store
         self._watchers_by_id: dict[int, Watcher] = {}
-        self._encoded_watch_ids: dict[int, bytes] = {}
         self._memory = service.memory
         self.watcher_bytes = 0
         self._next_watch_id = 0
@@ -165,8 +164,6 @@ class WatchStream:
         """Maps watch ID to start revision, for watchers that start at a revision this member had
         not reached when last checked. They must not get progress notifications yet.
         """
-        self._header_revision = 0
-        self._header = b""
 
     @property
     def client(self) -> tuple[str, str]:
@@ -259,9 +256,6 @@ class WatchStream:
             request.progress_notify,
         )
         self._watchers_by_id[watcher.id] = watcher
-        self._encoded_watch_ids[watcher.id] = (
-            b"\x10" + signed_varint(watcher.id) if watcher.id else b""
-        )
         if request.start_revision > self._hub.synced_revision:
             self._future_start_revisions[watcher.id] = request.start_revision
         self._respond(WatchResponse(watch_id=watcher.id, created=True))
@@ -301,7 +295,6 @@ class WatchStream:
         self._respond(WatchResponse(watch_id=watch_id, canceled=True, cancel_reason=reason))
 
     def _release(self, watcher: Watcher) -> None:
-        del self._encoded_watch_ids[watcher.id]
         self._future_start_revisions.pop(watcher.id, None)
         self._charge(-_watcher_bytes(watcher))
 
@@ -343,29 +336,22 @@ class WatchStream:
             return True
         return self._stream.congested
 
-    def _header_at(self, revision: int) -> bytes:
-        if revision != self._header_revision:
-            self._header_revision = revision
-            self._header = self._headers.encode(revision)
-        return self._header
-
     def multicast(self, watchers: list[Watcher], chunk: EventChunk, /) -> None:
         """Sends the same events to several watchers."""
         if len(chunk.events) > self._service.max_response_bytes:
             for watcher in watchers:
                 self.deliver(watcher, chunk)
             return
-        header = self._header_at(chunk.revision)
-        id_fields = self._encoded_watch_ids
-        starts = [header + id_fields[watcher.id] for watcher in watchers]
+        header = self._headers.encode(chunk.revision)
+        starts = [header + _watch_id_field(watcher) for watcher in watchers]
         self._stream.send_with_common_suffix(starts, chunk.events)
 
     def deliver(self, watcher: Watcher, chunk: EventChunk, /) -> None:
         """Sends a chunk of events to one watcher, in fragments if it is too large and the watcher
         allows that.
         """
-        header = self._header_at(chunk.revision)
-        id_field = self._encoded_watch_ids[watcher.id]
+        header = self._headers.encode(chunk.revision)
+        id_field = _watch_id_field(watcher)
         if watcher.fragment and len(chunk.events) > self._service.max_response_bytes:
             *parts, last = split_into_fragments(chunk.events, self._service.max_response_bytes)
             for part in parts:
@@ -459,6 +445,10 @@ class WatchStream:
     def _respond(self, response: WatchResponse, revision: int | None = None) -> None:
         header = self._headers.encode(self._keyspace.revision if revision is None else revision)
         self._stream.send(header, response.SerializeToString())
+
+
+def _watch_id_field(watcher: Watcher) -> bytes:
+    return b"\x10" + signed_varint(watcher.id) if watcher.id else b""
 
 
 def _watcher_bytes(watcher: Watcher) -> int:

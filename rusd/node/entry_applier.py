@@ -15,7 +15,7 @@ from rusd.node.environment import Environment
 from rusd.node.pending import PendingProposals, ProposedBatch
 from rusd.node.proposal import InternalCaller
 from rusd.node.proposer import ProposalLimits
-from rusd.node.response_header import ResponseHeaderCache
+from rusd.node.response_header import ResponseHeaderEncoder
 from rusd.raft.confchange import ConfChange
 from rusd.raft.history import decode_epoch
 from rusd.raft.message import Entry, EntryKind
@@ -49,7 +49,7 @@ class EntryApplier:
         on_conf_change: Callable[[], None],
         divert: Callable[[EntryRequest], None],
         on_batch_applied: Callable[[ProposedBatch, float, list[float]], None],
-        headers: ResponseHeaderCache,
+        headers: ResponseHeaderEncoder,
         status_of: Callable[[Exception], Status],
         log: Logger,
         limits: ProposalLimits,

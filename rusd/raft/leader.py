@@ -36,9 +36,6 @@ _CONF_CHANGE: Final = EntryKind.CONF_CHANGE
 _MAX_WAITING_READS: Final = 4096
 """The maximum number of unconfirmed ReadIndex requests. Members retry those that are dropped."""
 
-SliceCache = dict[int, tuple[Entry, ...]]
-"""The entries for one APPEND by start index, cached so that followers can share them."""
-
 
 class Leader:
     """The state and rules of a Raft leader for one term.
@@ -334,11 +331,10 @@ class Leader:
             self._send_read_round()
         if self._appends_due:
             self._appends_due = False
-            slices: SliceCache = {}
             for member, progress in self._peers:
-                self._send_appends(member, progress, slices)
+                self._send_appends(member, progress)
 
-    def _send_appends(self, member: int, progress: Progress, slices: SliceCache) -> None:
+    def _send_appends(self, member: int, progress: Progress) -> None:
         """Sends a follower as many entries as its in-flight limits allow.
 
         Without new entries, it sends an empty APPEND if the commit index has advanced or
@@ -353,7 +349,7 @@ class Leader:
             if start <= log.released:
                 self._send_snapshot(member, progress)
                 return
-            entries = self._next_entries(member, progress, slices)
+            entries = self._next_entries(member, progress)
             if not (entries or progress.sent_commit < commit or progress.needs_empty_append):
                 return
             previous = start - 1
@@ -374,9 +370,7 @@ class Leader:
             size = sum([len(entry.data) for entry in entries])
             progress.record_sent(previous + len(entries) if entries else 0, size, commit)
 
-    def _next_entries(
-        self, member: int, progress: Progress, slices: SliceCache
-    ) -> tuple[Entry, ...]:
+    def _next_entries(self, member: int, progress: Progress) -> tuple[Entry, ...]:
         """Returns the entries for a follower's next APPEND, or none if it must wait for them."""
         start = progress.next
         if start > self.log.last_index or progress.is_paused:
@@ -385,10 +379,7 @@ class Leader:
             return ()  # on a slow link, the previous probe's entries are still in flight
         if start <= self.log.compacted:
             return self._take_loaded(member, progress)
-        entries = slices.get(start)
-        if entries is None:
-            entries = slices[start] = self.log.slice(start, self.core.config.max_message_bytes)
-        return entries
+        return self.log.slice(start, self.core.config.max_message_bytes)
 
     def _take_loaded(self, member: int, progress: Progress) -> tuple[Entry, ...]:
         """Returns one APPEND's worth of entries from the WAL, or requests them from the node."""

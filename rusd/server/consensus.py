@@ -30,7 +30,7 @@ from rusd.node.raft_transport import RaftTransport
 from rusd.node.read_barrier import ReadBarrier
 from rusd.node.remediation_log import RemediationLog
 from rusd.node.replica import Replica
-from rusd.node.response_header import ResponseHeaderCache
+from rusd.node.response_header import ResponseHeaderEncoder
 from rusd.node.role import PrimaryLeases, RoleAvailability
 from rusd.node.snapshot.receiver import SnapshotReceiver
 from rusd.node.snapshot.sender import SnapshotSender
@@ -175,7 +175,7 @@ class Consensus:
     def _create_write_path(
         self, storage: Storage, limits: ProposalLimits, status_of: Callable[[Exception], Status]
     ) -> None:
-        self.headers = ResponseHeaderCache(
+        self.headers = ResponseHeaderEncoder(
             storage.membership.cluster_id, storage.membership.local_id, self.raw_node.term
         )
         self.replica.on_leader_change.append(lambda: self.headers.set_term(self.raw_node.term))

@@ -24,7 +24,7 @@ from rusd.node.proposer import Proposer
 from rusd.node.read_barrier import ReadBarrier
 from rusd.node.remediation_log import RemediationLog
 from rusd.node.replica import Replica
-from rusd.node.response_header import ResponseHeaderCache
+from rusd.node.response_header import ResponseHeaderEncoder
 from rusd.node.role import PrimaryLeases, RoleAvailability
 from rusd.pb.overview_pb2 import Report
 from rusd.peers.transport import PeerTransport
@@ -69,7 +69,7 @@ class Node(Protocol):
     read_index: ReadIndexBatcher
     read_barrier: ReadBarrier
     lease_renewer: LeaseRenewer
-    headers: ResponseHeaderCache
+    headers: ResponseHeaderEncoder
     peers: PeerTransport
     leadership: LeadershipPolicy
     remediation_log: RemediationLog

@@ -5,7 +5,6 @@ dispatcher, and are wrapped there. A service responds to the wrapper even if the
 """
 
 from collections.abc import Callable, Mapping
-from functools import lru_cache
 from itertools import accumulate
 from typing import Final
 from weakref import WeakSet
@@ -245,7 +244,6 @@ class AuditedClient:
         self.connection.fail(tag, status)
 
 
-@lru_cache(maxsize=1024)
 def _caller_fields(path: str, user: str, remote: str, common_name: str | None) -> bytes:
     return (
         (b"" if path == _LOGIN_PATH else text_field(b"user", user))  # a login's is its target

@@ -43,7 +43,7 @@ from rusd.mvcc.store.errors import BackendError
 from rusd.node.leadership.ranking import TransferReason
 from rusd.node.lease_renewal import LeaseRenewer
 from rusd.node.read_barrier import ReadBarrier
-from rusd.node.response_header import ResponseHeaderCache
+from rusd.node.response_header import ResponseHeaderEncoder
 from rusd.pb import standby_pb2 as pb
 from rusd.runtime.backoff import Backoff
 from rusd.server.extension_guards import check_role
@@ -87,7 +87,7 @@ class StandbyController:
         context: StandbyContext,
         barrier: ReadBarrier,
         renewer: LeaseRenewer,
-        headers: ResponseHeaderCache,
+        headers: ResponseHeaderEncoder,
         status_of: Callable[[Exception], Status],
     ) -> None:
         self.context = context

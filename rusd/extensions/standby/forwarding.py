@@ -23,7 +23,7 @@ from rusd.node.errors import ConnectionLostError, OverloadedError, TimedOutError
 from rusd.node.lease_renewal import NOT_PRIMARY_TTL, LeaseRenewer
 from rusd.node.linearizable_read import UNCONFIRMED_READ_ERRORS, await_read
 from rusd.node.read_barrier import ReadBarrier, ReadScope
-from rusd.node.response_header import ResponseHeaderCache
+from rusd.node.response_header import ResponseHeaderEncoder
 from rusd.node.role import HOLD_TIMEOUT_S
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2 as pb
@@ -97,7 +97,7 @@ class WriteRouter:
         monitor: RemoteMonitor,
         renewals: RenewalDetector,
         reads: ReadBarrier,
-        headers: ResponseHeaderCache,
+        headers: ResponseHeaderEncoder,
         status_of: Callable[[Exception], Status],
     ) -> None:
         self._context = context

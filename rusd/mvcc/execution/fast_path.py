@@ -10,6 +10,7 @@ from typing import Final
 from rusd.mvcc.execution.txn import (
     PUT,
     RANGE,
+    SUCCEEDED_FIELD,
     PlainPut,
     RequiredPermission,
     TxnPlan,
@@ -18,7 +19,7 @@ from rusd.mvcc.execution.txn import (
     end_write,
     read_key,
 )
-from rusd.mvcc.store.encoding import u64_at, varint, varint_at
+from rusd.mvcc.store.encoding import u64_at, varint_at
 from rusd.mvcc.store.errors import LeaseNotFoundError
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.mvcc.store.prefix_quotas import UsageChanges, enforce_limits
@@ -104,9 +105,7 @@ class CompareAndPut:
             if content.quotas.is_active:
                 content.quotas.check_put(self.key, len(self.key) + len(self.value))
             keyspace.put(self.key, self.value, self.lease)
-            revision = keyspace.end_txn()
-            revision_varint = varint(revision)
-            return revision, _PUT_RESPONSE_PREFIXES[len(revision_varint)] + revision_varint
+            return _end_puts(keyspace, 1)
         if not self.failure_read_key:
             return content.revision, b""
         keyspace.responses.begin_request()
@@ -115,14 +114,10 @@ class CompareAndPut:
         return end_write(keyspace, b"".join(parts))
 
 
-_PUT_RESPONSE_PREFIXES: Final = [
-    b"\x10\x01\x1a" + bytes((size + 5, 0x12, size + 3, 0x0A, size + 1, 0x18)) for size in range(11)
-]
-"""Pre-encoded TxnResponse bodies for one successful put, complete except for the final revision
-varint.
-
-The list is indexed by the length of that varint.
-"""
+def _end_puts(keyspace: Keyspace, count: int) -> WriteResult:
+    """Ends a transaction whose success branch has made `count` puts."""
+    put_response = b"".join(encode_response_op(PUT, keyspace.txn_op_header(), b""))
+    return keyspace.end_txn(), SUCCEEDED_FIELD + put_response * count
 
 
 class MultiPut:
@@ -162,8 +157,7 @@ class MultiPut:
             enforce_limits(changes)
         for key, value, lease in requests:
             keyspace.put(key, value, lease)
-        put_response = b"".join(encode_response_op(PUT, keyspace.txn_op_header(), b""))
-        return keyspace.end_txn(), b"\x10\x01" + put_response * len(requests)
+        return _end_puts(keyspace, len(requests))
 
 
 ParsedTxn = TxnPlan | CompareAndPut | MultiPut

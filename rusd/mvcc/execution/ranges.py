@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from io import BytesIO
 from itertools import islice, starmap
 from operator import itemgetter
-from typing import Final, TypeAlias, cast
+from typing import Final, TypeAlias
 
 from rusd.mvcc.execution.prefetch import RangeSlice, SelectionSlice
 from rusd.mvcc.store.encoding import range_end, u64, varint
@@ -168,7 +168,7 @@ def _select_kvs(
         count = _limited(request, len(rows))
         loaded = starmap(keys_only_kv if keys_only else view.load, rows)
         selection = SelectionSlice(keyspace, rows[:count], reads_values=not keys_only)
-        collected = yield from _collect_kvs(loaded, count, buffer, selection, are_small=False)
+        collected = yield from _collect_kvs(loaded, count, buffer, selection)
         return collected, count < len(rows)
     reads_values = not keys_only or isinstance(view, HistoricalView)
     time_slice = RangeSlice(keyspace, reads_values=reads_values)
@@ -180,10 +180,7 @@ def _select_kvs(
     elif not keys_only:
         selected = view.from_cache(count, min(buffer.max_bytes, _MAX_JOINED_BYTES))
     if selected is None:
-        are_small = view.is_known_to_fit(_NORMAL_BATCH_KEYS, _BYTES_PER_STEP)
-        selected = yield from _collect_kvs(
-            _scan(request, view), count, buffer, time_slice, are_small=are_small
-        )
+        selected = yield from _collect_kvs(_scan(request, view), count, buffer, time_slice)
         if not keys_only and buffer.spool is None:
             view.fill_cache(selected)
     return selected, count < view.count
@@ -251,8 +248,6 @@ def _collect_kvs(
     limit: int,
     buffer: ResponseBuffer,
     time_slice: RangeSlice,
-    *,
-    are_small: bool,
 ) -> Steps[list[bytes]]:
     """Reads up to `limit` KeyValues from an iterator into a list, yielding to the event loop about
     once per millisecond. Returns those that it has not moved to `buffer`. Raises
@@ -269,19 +264,14 @@ def _collect_kvs(
         before = len(collected)
         is_passing_over = False
         step_end = min(size + _BYTES_PER_STEP, expected)
-        batch = islice(encoded_kvs, min(limit - moved - before, step))
-        if are_small:  # interpreted, the loop below makes a scan a fifth slower
-            collected += cast("Iterator[bytes]", batch)  # only a current view knows its sizes
-            size += sum(map(len, collected[before:]))
-        else:
-            for encoded_kv in batch:
-                if encoded_kv is None:
-                    is_passing_over = True
-                    break
-                size += len(encoded_kv)
-                collected.append(encoded_kv)
-                if size > step_end or (time_slice.reads_values and time_slice.is_over()):
-                    break
+        for encoded_kv in islice(encoded_kvs, min(limit - moved - before, step)):
+            if encoded_kv is None:
+                is_passing_over = True
+                break
+            size += len(encoded_kv)
+            collected.append(encoded_kv)
+            if size > step_end or (time_slice.reads_values and time_slice.is_over()):
+                break
         if size > expected:
             if size > buffer.max_bytes:
                 raise ResponseTooLargeError

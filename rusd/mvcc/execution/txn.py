@@ -93,19 +93,14 @@ class TxnPlan:
         """Whether there are operations, and all of them are serializable ranges."""
         self.success = self._parse_branch(request.success)
         self.failure = self._parse_branch(request.failure)
-        self._has_only_plain_puts: bool | None = None
 
     @property
     def has_only_plain_puts(self) -> bool:
-        """Whether all operations are puts that read no stored value. It is cached, because each
-        pass over the operations adds 5 % to a transaction of 100 puts.
-        """
-        if self._has_only_plain_puts is None:
-            self._has_only_plain_puts = all(
-                kind == PUT and not request.prev_kv and not request.ignore_value
-                for kind, request in self.success + self.failure
-            )
-        return self._has_only_plain_puts
+        """Whether all operations are puts that read no stored value."""
+        return all(
+            kind == PUT and not request.prev_kv and not request.ignore_value
+            for kind, request in self.success + self.failure
+        )
 
     def _parse_branch(self, branch: Iterable[RequestOp]) -> list[TxnOp]:
         operations: list[TxnOp] = []

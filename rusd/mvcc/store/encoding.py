@@ -23,30 +23,24 @@ DELETE_EVENT_TAG: Final = 0x08
 omits that field.
 """
 
-_ONE_BYTE_VARINTS: Final = [bytes((i,)) for i in range(128)]
-_TWO_BYTE_VARINTS: Final = [bytes((i & 0x7F | 0x80, i >> 7)) for i in range(1 << 14)]
-_VARINT_PREFIXES: Final = [bytes((i & 0x7F | 0x80, i >> 7 | 0x80)) for i in range(1 << 14)]
-_SMALL_U32S: Final = [i.to_bytes(4, "big") for i in range(1024)]
-_SMALL_U64S: Final = [i.to_bytes(8, "big") for i in range(128)]
+_SINGLE_BYTES: Final = [bytes((number,)) for number in range(256)]
 
 
 def u32(number: int) -> bytes:
-    """Encodes a number as 4 big-endian bytes, with a lookup table for small numbers."""
-    return _SMALL_U32S[number] if number < 1024 else number.to_bytes(4, "big")
+    """Encodes a number as 4 big-endian bytes."""
+    return number.to_bytes(4, "big")
 
 
 def u64(number: int) -> bytes:
-    """Encodes a number as 8 big-endian bytes, with a lookup table for small numbers."""
-    return _SMALL_U64S[number] if number < 128 else number.to_bytes(8, "big")
+    """Encodes a number as 8 big-endian bytes."""
+    return number.to_bytes(8, "big")
 
 
 def varint(number: int) -> bytes:
-    """Encodes a non-negative number as a protobuf varint, 14 bits per table lookup."""
+    """Encodes a non-negative number as a protobuf varint."""
     if number < 128:
-        return _ONE_BYTE_VARINTS[number]
-    if number < 16384:
-        return _TWO_BYTE_VARINTS[number]
-    return _VARINT_PREFIXES[number & 0x3FFF] + varint(number >> 14)
+        return _SINGLE_BYTES[number]
+    return _SINGLE_BYTES[number & 0x7F | 0x80] + varint(number >> 7)
 
 
 def varint_at(message: bytes, position: int, max_bytes: int = 9) -> tuple[int, int]:
@@ -121,19 +115,9 @@ def delete_event(key: bytes, mod: int) -> bytes:
 
 def event_key(event: bytes) -> bytes:
     """Extracts the key from a serialized Event or an encoded KeyValue."""
-    position = 3 if event[0] == DELETE_EVENT_TAG else 1
-    while event[position] > 127:
-        position += 1
-    position += 2  # past the KeyValue's length and the tag of its first field, the key
-    length = 0
-    shift = 0
-    while True:
-        byte = event[position]
-        position += 1
-        length |= (byte & 0x7F) << shift
-        if byte < 128:
-            return event[position : position + length]
-        shift += 7
+    _, position = varint_at(event, 3 if event[0] == DELETE_EVENT_TAG else 1)
+    size, position = varint_at(event, position + 1)  # the key is the KeyValue's first field
+    return event[position : position + size]
 
 
 def range_end(end: bytes) -> bytes | None:

@@ -476,7 +476,7 @@ class Keyspace:
         old = shard.get(key)
         if old is None:
             replaced = NO_REVISION
-            state.insert_sorted_key(key)
+            state.keys.add(key)
             state.key_bytes += key_cost(key)
         else:
             replaced = self._retire_version(OVERWRITTEN, event_row, key, old)

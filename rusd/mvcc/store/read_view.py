@@ -23,7 +23,6 @@ from rusd.mvcc.store.keyspace import Keyspace
 from rusd.mvcc.store.rows import (
     CREATE_REVISION_OFFSET,
     KEY_META_BYTES,
-    LARGE_KV_BYTES,
     MOD_REVISION_OFFSET,
     NO_LEASE,
     VERSION_OFFSET,
@@ -93,10 +92,6 @@ class ReadView(ABC):
         """
         return None
 
-    def is_known_to_fit(self, count: int, max_bytes: int) -> bool:  # noqa: ARG002
-        """Returns whether `count` KeyValues cannot exceed `max_bytes`, without reading them."""
-        return False
-
     def fill_cache(self, encoded_kvs: list[bytes]) -> None:  # noqa: B027
         """Offers the range's first encoded KeyValues, just read from the backend, to the cache."""
 
@@ -117,9 +112,6 @@ class CurrentView(ReadView):
         if count > _MAX_IN_MEMORY_RANGE_KEYS:
             return None
         return self.keyspace_state.cached_range(self.start, count, max_bytes)
-
-    def is_known_to_fit(self, count: int, max_bytes: int) -> bool:
-        return not self.keyspace_state.has_large_values and count * LARGE_KV_BYTES <= max_bytes
 
     def fill_cache(self, encoded_kvs: list[bytes]) -> None:
         # Do not use `self.content`: if a snapshot has replaced it, another thread is freeing it.

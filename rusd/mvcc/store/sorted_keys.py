@@ -18,7 +18,6 @@ class SortedKeys(SortedList[bytes]):
     _index: list[int]
     _len: int
     _pos: Callable[[int], tuple[int, int]]
-    _expand: Callable[[int], None]
 
     def remove_slice(self, first: int, last: int) -> None:
         """Removes the keys at positions [first, last) in microseconds, however many they are.

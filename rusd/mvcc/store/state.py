@@ -4,7 +4,6 @@ The backend holds the live keys and all uncompacted history. Memory holds the so
 of metadata per key (`rows.KEY_META_STRUCT`), and recently used values.
 """
 
-from bisect import bisect_left, insort
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple, cast
 
@@ -190,7 +189,7 @@ class KeyspaceState:
         """
 
     def __len__(self) -> int:
-        return self.keys._len  # `len` would call interpreted code twice for each entry
+        return len(self.keys)
 
     def free_index(self) -> None:
         """Frees the in-memory key index, once this state is no longer used.
@@ -201,31 +200,6 @@ class KeyspaceState:
         while self.keys:
             key = self.keys.pop()
             self.index.shard(key).pop(key, None)
-
-    def insert_sorted_key(self, key: bytes) -> None:
-        """Adds a new key to the sorted key list. It does the same as `keys.add`, but is faster when
-        this module is compiled.
-        """
-        keys = self.keys
-        lists = keys._lists
-        largest = keys._maxes
-        if not largest:
-            keys.add(key)
-            return
-        try:
-            if key > largest[-1]:
-                sublist = len(largest) - 1
-                lists[sublist].append(key)
-                largest[sublist] = key
-            else:
-                sublist = bisect_left(largest, key)
-                insort(lists[sublist], key)
-            keys._len += 1
-            if keys._index or len(lists[sublist]) > _MAX_SUBLIST_KEYS:
-                keys._expand(sublist)
-        except BaseException:  # after a partial insert, `rollback` could not find the key
-            self.keys = SortedKeys(self.index)
-            raise
 
     def meta(self, key: bytes) -> KeyMeta | None:
         """Returns the metadata of a key, or None if it is not live."""
@@ -402,9 +376,6 @@ class KeyspaceState:
             if (key in self.keys) != (key in index):
                 (self.keys.add if key in index else self.keys.remove)(key)
 
-
-_MAX_SUBLIST_KEYS: Final = 2000
-"""A sublist of `SortedKeys` is split when it grows beyond this length."""
 
 _CACHE_ENTRY_OVERHEAD_BYTES: Final = 200
 """Approximate extra memory per cached KeyValue: its key, two object headers and a

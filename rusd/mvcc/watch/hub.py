@@ -567,10 +567,6 @@ class WatchHub:
         If finding them would take too many lookups, returns all groups.
         """
         find = self._groups_by_range.find
-        if batch.change_count == 1:
-            _, changes = batch.transactions[0]
-            key, _, _ = changes[0]
-            return find(key)
         found: dict[_WatcherGroup, None] = {}
         lookups = 0
         max_lookups = min(len(self._groups), _MAX_GROUP_LOOKUPS)

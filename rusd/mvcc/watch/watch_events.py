@@ -18,6 +18,7 @@ from rusd.mvcc.store.encoding import (
     U64,
     event_key,
     varint,
+    varint_at,
 )
 from rusd.mvcc.store.keyspace import Keyspace, TxnChanges, newest_revision, oldest_revision
 from rusd.mvcc.store.state import KeyChange
@@ -39,16 +40,6 @@ Each cached list of encoded chunks is charged the same amount.
 _CHANGES_PER_STEP: Final = 256
 """How many events are processed before yielding to the event loop: 0.5 ms of work if each needs its
 `prev_kv`.
-"""
-_MAX_LINEAR_SCAN_CHANGES: Final = 16
-"""A batch of up to this many events is scanned linearly for each watched range. A larger batch is
-indexed by key first.
-"""
-_MAX_FIRST_LINEAR_SCAN_CHANGES: Final = 2000
-"""The largest batch of events that is scanned linearly, without building a key index, for the first
-watch filter applied to it.
-
-It exceeds `_MAX_LINEAR_SCAN_CHANGES` because the first filter may be the only one.
 """
 
 
@@ -122,7 +113,6 @@ class EventBatch:
         "_keyspace",
         "_single_event",
         "_single_event_with_prev_kv",
-        "_was_scanned",
         "change_count",
         "first_revision",
         "last_revision",
@@ -151,7 +141,6 @@ class EventBatch:
         self._keyspace = keyspace
         self._chunk_cache: dict[tuple[WatchFilter, int], list[EventChunk]] = {}
         self._key_index: _ChangesByKey | None = None
-        self._was_scanned = False
         self._single_event: list[EventChunk] | None = None
         self._single_event_with_prev_kv: list[EventChunk] | None = None
 
@@ -215,22 +204,9 @@ class EventBatch:
 
     def _build_chunks(self, event_filter: WatchFilter, since: int) -> Steps[list[EventChunk]]:
         start, end, puts, deletes, prev_kv = event_filter
-        # The first filter may be the only one, and then an index is not worth building.
-        if self.change_count <= (
-            _MAX_LINEAR_SCAN_CHANGES if self._was_scanned else _MAX_FIRST_LINEAR_SCAN_CHANGES
-        ):
-            self._was_scanned = True
-            found = [
-                (revision, change)
-                for revision, changes in self.transactions
-                if revision >= since
-                for change in changes
-                if change[0] >= start and (end is None or change[0] < end)
-            ]
-        else:
-            yield from self.index_by_key()
-            assert self._key_index is not None
-            found = self._key_index.in_range(start, end)
+        yield from self.index_by_key()
+        assert self._key_index is not None
+        found = self._key_index.in_range(start, end)
         limits = self._keyspace.limits
         chunks: list[EventChunk] = []
         parts: list[bytes] = []
@@ -479,16 +455,7 @@ def split_into_fragments(events: bytes, max_bytes: int) -> Iterator[bytes]:
     start = 0
     while position < len(events):
         begin = position
-        position += 1
-        length = 0
-        shift = 0
-        while True:
-            byte = events[position]
-            position += 1
-            length |= (byte & 0x7F) << shift
-            if byte < 128:
-                break
-            shift += 7
+        length, position = varint_at(events, position + 1)
         position += length
         if position - start > max_bytes and begin > start:
             cuts.append(begin)

@@ -55,8 +55,6 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
         return  # that build inlines what follows, and is tested with the real sizes
     monkeypatch.setattr(watch_events, "_HISTORY_BATCH_BYTES", 500)
     monkeypatch.setattr(watch_events, "_MAX_LOADED_BATCHES", 2)
-    monkeypatch.setattr(watch_events, "_MAX_LINEAR_SCAN_CHANGES", 2)
-    monkeypatch.setattr(watch_events, "_MAX_FIRST_LINEAR_SCAN_CHANGES", 4)
 
 
 class RecordingSink:
