@@ -2,6 +2,7 @@
 
 from hashlib import sha256
 from pathlib import Path
+from unittest.mock import Mock, call
 
 import pytest
 
@@ -29,6 +30,7 @@ from rusd.statemachine.entry import EntryRequest, RequestKind, encode, encode_id
 from rusd.wire.grpc import Status
 from tests.support.inprocess_cluster import InProcessCluster
 from tests.support.inprocess_member import ResponseRecorder, RunningMember, running
+from tests.support.state_machine import ENABLE_AUTH, StateMachine
 from tests.support.users import AuthUsers, accepts_token
 
 TOKEN_SECRET = "AbcdefghIjklmnoP"
@@ -162,3 +164,14 @@ async def test_user_of_an_interrupted_entry_does_not_outlast_a_snapshot(tmp_path
         anonymous = EntryRequest(RequestKind.PUT, PutRequest(key=b"a").SerializeToString())
         applier.replay(term, index + 1, encode([anonymous], 0, 0))
         assert not member.keyspace.is_live(b"a")
+
+
+def test_replayed_login_is_registered_only_if_it_is_recent(machine: StateMachine) -> None:
+    tokens = Mock()
+    login = TokenRecord("app", bytes(32), sha256().digest())
+    machine.apply(*ENABLE_AUTH)
+    machine.applier.auth_applier.activate_tokens(tokens, lambda index: index > 2)
+    for index in 2, 3:
+        response = AuthenticateResponse(token=f".{index}")
+        assert machine.apply(login) == [(1, response.SerializeToString())]
+    assert tokens.mock_calls == [call.add(login, 3)]
