@@ -3,6 +3,7 @@
 import sys
 from pathlib import Path
 from random import Random
+from typing import Any
 
 import pytest
 
@@ -195,3 +196,29 @@ async def test_full_memory_raises_a_cleared_alarm_again_only_if_it_grows(tmp_pat
             await member.propose(RequestKind.ALARM, alarm_request(DEACTIVATE, NOSPACE))
             await member.proposer.wait_idle()
             assert NOSPACE not in member.alarms
+
+
+def test_response_has_the_alarm_unless_there_was_none_to_clear() -> None:
+    alarms = AlarmStore(None)
+    raised = [(5, NOSPACE)]
+    steps: list[tuple[int, list[Any], list[Any]]] = [
+        (DEACTIVATE, [], []),
+        (ACTIVATE, raised, raised),
+        (ACTIVATE, raised, raised),
+        (AlarmRequest.GET, [], raised),
+        (DEACTIVATE, raised, []),
+    ]
+    for action, response, active in steps:
+        assert (apply(alarms, action, 5, NOSPACE), list_alarms(alarms)) == (response, active)
+
+
+def test_alarms_are_listed_by_type_and_followed_by_further_local_ones() -> None:
+    alarms = AlarmStore(None)
+    apply(alarms, ACTIVATE, 0, NOSPACE)
+    apply(alarms, ACTIVATE, 5, CORRUPT)
+    assert list_alarms(alarms, CORRUPT) == [(5, CORRUPT)]
+    assert alarms.status_errors([(6, NOSPACE), (5, CORRUPT)]) == [
+        "alarm:NOSPACE ",
+        "memberID:5 alarm:CORRUPT ",
+        "memberID:6 alarm:NOSPACE ",
+    ]

@@ -12,11 +12,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rusd.api import errors
-from rusd.auth.errors import AuthOldRevisionError, PermissionDeniedError
+from rusd.auth.errors import AuthOldRevisionError, PermissionDeniedError, UserEmptyError
 from rusd.auth.permissions import IntervalSet
-from rusd.auth.store import AuthStore
+from rusd.auth.store import AuthIdentity, AuthStore
 from rusd.mvcc.execution.fast_path import CompareAndPut
 from rusd.mvcc.execution.txn import TxnPlan
+from rusd.mvcc.store.errors import LeaseNotFoundError
 from rusd.node.after_entry import AfterEntryPhase
 from rusd.node.proposal import MEMBER_CALLER
 from rusd.pb.auth_pb2 import Permission, UserAddOptions
@@ -48,6 +49,7 @@ from rusd.statemachine.entry import (
 from rusd.statemachine.lessor import LeaseExpireRequest, Lessor
 from rusd.wire.grpc import Status
 from tests.support.inprocess_member import running
+from tests.support.state_machine import APP, ENABLE_AUTH, ROOT, StateMachine
 from tests.support.users import USER_PERMISSIONS, AuthUsers
 
 ALL_USERS = (None, *USER_PERMISSIONS, "root")
@@ -494,3 +496,58 @@ def test_rollback_invalidates_cached_lease_checks() -> None:
     lessor.rollback()
     with pytest.raises(PermissionDeniedError):
         authorizer.check_lease_write(store.identity("one"), 7)
+
+
+@pytest.mark.parametrize(
+    ("user", "keys", "error"),
+    [
+        (APP, [], None),
+        (APP, [b"a1", b"a2"], None),
+        (APP, [b"z"], PermissionDeniedError),
+        (APP, [b"a1", b"a2", b"z"], PermissionDeniedError),
+        (ROOT, [b"a1", b"z"], None),
+        (None, [], UserEmptyError),
+        (AuthIdentity("deleted", APP.revision), [], PermissionDeniedError),
+    ],
+)
+def test_use_of_a_lease_needs_permission_on_all_its_keys(
+    machine: StateMachine,
+    user: AuthIdentity | None,
+    keys: list[bytes],
+    error: type[Exception] | None,
+) -> None:
+    puts = [PutRequest(key=key, lease=7) for key in keys]
+    machine.apply(LeaseGrantRequest(ID=7, TTL=60), *puts, *ENABLE_AUTH)
+    authorizer = machine.applier.authorizer
+    checks: list[Callable[[], object]] = [
+        lambda: authorizer.check_put(user, PutRequest(key=b"a", lease=7)),
+        lambda: authorizer.check_lease_write(user, 7),
+        lambda: list(authorizer.check_lease_read(user, [[], keys])),
+    ]
+    for check in checks:
+        with nullcontext() if error is None else pytest.raises(error):
+            check()
+
+
+def test_reading_needs_read_permission_on_the_whole_range() -> None:
+    store, _, authorizer = new_authorizer(one=b"z")
+    store.grant_permission("one", Permission(permType=Permission.READ, key=b"a", range_end=b"c"))
+    user = store.identity("one")
+    authorizer.check_range(user, RangeRequest(key=b"a", range_end=b"c"))
+    with pytest.raises(PermissionDeniedError):
+        authorizer.check_range(user, RangeRequest(key=b"a", range_end=b"d"))
+    with pytest.raises(PermissionDeniedError):
+        list(authorizer.check_lease_read(user, [[b"c"]]))
+    with pytest.raises(PermissionDeniedError):
+        authorizer.check_txn(user, TxnPlan(txn(RangeRequest(key=b"c"))))
+
+
+def test_keys_of_a_large_lease_are_checked_in_steps() -> None:
+    store, _, authorizer = new_authorizer(one=b"")
+    store.grant_permission("one", Permission(permType=Permission.READ, key=b"r"))
+    steps = authorizer.check_lease_read(store.identity("one"), [[b"r"] * 10_000])
+    assert 2 <= len(list(steps)) <= 100
+
+
+def test_permitted_put_with_an_unknown_lease_fails_as_without_auth(machine: StateMachine) -> None:
+    assert machine.apply(*ENABLE_AUTH, APP, PutRequest(key=b"a", lease=7))[-1] is LeaseNotFoundError

@@ -14,6 +14,7 @@ from rusd.statemachine.entry import (
     encode,
     encode_identity,
     read_batch_header,
+    writes_only_keys,
 )
 
 requests = st.lists(
@@ -44,6 +45,11 @@ def test_truncated_batch_is_rejected(batch: list[tuple[int, bytes]], data: st.Da
     else:
         with pytest.raises(ValueError, match="ends within a request"):
             list(decode(whole[:cut]))
+
+
+def test_entry_that_lacks_its_last_byte_is_rejected() -> None:
+    with pytest.raises(ValueError, match="ends within a request at byte 21"):
+        list(decode(encode_pairs([(RequestKind.PUT, b"ab")])[:-1]))
 
 
 def test_stored_entry_format_is_stable() -> None:
@@ -92,6 +98,7 @@ def test_batch_header_has_origin_and_sequence() -> None:
         2**64 - 1,
         2**63,
     )
+    assert read_batch_header(encode([], 1, 2)) == (1, 2)
     assert read_batch_header(b"") == (0, 0)
     assert read_batch_header(b"\x01\x02\x00\x00\x00ab" + bytes(30)) == (0, 0), (
         "an entry without a batch header"
@@ -108,3 +115,22 @@ def test_identity_round_trips_and_user_never_decodes_as_member(
     found = decode_identity(encode_identity(identity))
     assert found == identity
     assert (found is MEMBER_IDENTITY) == (identity is MEMBER_IDENTITY)
+
+
+def test_stored_identity_format_is_stable() -> None:
+    identities = [None, MEMBER_IDENTITY, AuthIdentity("app", 5)]
+    assert list(map(encode_identity, identities)) == [b"\0", b"\1", b"\2\5\0\0\0\0\0\0\0app"]
+
+
+def test_entry_writes_only_keys_unless_it_has_any_other_request() -> None:
+    kinds = [
+        kind.name
+        for kind in RequestKind
+        if writes_only_keys(encode_pairs([(RequestKind.PUT, b""), (kind, b"")]))
+    ]
+    assert kinds == ["BATCH", "PUT", "DELETE_RANGE", "TXN", "IDENTITY"]
+
+
+def test_new_request_has_no_caller_and_no_estimated_work() -> None:
+    request = EntryRequest(RequestKind.PUT, b"")
+    assert (request.caller, request.tag, request.key_count, request.arrived_at) == (None, 0, 0, 0)

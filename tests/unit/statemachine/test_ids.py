@@ -2,7 +2,13 @@
 
 import pytest
 
-from rusd.statemachine.ids import LearnerOrigin, cluster_id, generate_learner_id, member_id
+from rusd.statemachine.ids import (
+    LearnerOrigin,
+    cluster_id,
+    generate_learner_id,
+    learner_origin_from_id,
+    member_id,
+)
 
 MEMBER_IDS = (0xEDB0277624D6BA4F, 0xD6EC61671709C39B, 0x8A51962776471D9A)
 """The member IDs of a cluster with the token `my-token`."""
@@ -43,3 +49,10 @@ def test_member_id_depends_on_time_of_addition() -> None:
 
 def test_learner_id_is_the_same_in_every_release() -> None:
     assert generate_learner_id(["http://a:1"], LearnerOrigin.JOINS, 7) == 0x73EFE2155
+
+
+def test_learner_id_tells_its_origin_only_together_with_its_urls() -> None:
+    for origin in LearnerOrigin:
+        id_ = generate_learner_id(["http://a:1"], origin, 7)
+        assert learner_origin_from_id(id_, iter(["http://a:1"])) is origin
+        assert learner_origin_from_id(id_, ["http://b:1"]) is None

@@ -1,5 +1,6 @@
 """Tests of the lessor with a manual clock, including a comparison with a simple model."""
 
+import tracemalloc
 from dataclasses import dataclass, field
 
 import pytest
@@ -159,6 +160,7 @@ def test_inherited_lease_is_checkpointed_at_doubling_intervals_until_renewed() -
     lease = lessor.get(1)
     checkpointed_at = []
     lessor.restart_all_ttls(0)
+    assert not lessor.needs_checkpoint(lease)
     for second in range(1, 21):
         clock.now += 1
         if lessor.needs_checkpoint(lease):
@@ -379,3 +381,147 @@ def test_rollback_restores_the_keys_of_a_lease() -> None:
             change(7, key)
             lessor.rollback()
             assert lessor.get(7).keys == {b"attached"}
+
+
+def test_rollback_undoes_changes_in_reverse_order_and_only_once() -> None:
+    _, lessor = _with_lease(100)
+    lease = lessor.get(1)
+    for key in b"a", b"b", b"c":
+        lessor.attach(1, key)
+    lease.pending_checkpoints = 2
+    lessor.commit()
+    lessor.grant(2, 100, 2)
+    lessor.checkpoint(1, 50)
+    assert lease.pending_checkpoints == 1
+    lessor.checkpoint(1, 40)
+    lessor.checkpoint(1, 30)
+    lessor.detach_all(1, [b"a", b"b"])
+    lessor.detach_all(9, [b"c"])
+    assert (lease.keys, lease.pending_checkpoints) == ({b"c"}, 0)
+    lessor.rollback()
+    assert (lessor.ids(), lease.keys) == ([1], {b"a", b"b", b"c"})
+    assert (lease.remaining_ttl, lease.pending_checkpoints) == (100, 2)
+    lease.pending_checkpoints = 3
+    lessor.rollback()
+    assert lease.pending_checkpoints == 3
+
+
+def test_stored_lease_formats_are_stable() -> None:
+    lessor = Lessor(ManualClock())
+    row = bytes.fromhex("000000000000003c 000000000000001e 0000000000000005")
+    name = b"lease/" + bytes.fromhex("fffffffffffffffe")
+    lessor.load([(name, row)])
+    lease = lessor.get(-2)
+    assert (lease.ttl, lessor.seconds_left(lease), lease.grant_index) == (60, 30, 5)
+    assert (lessor.row_name(-2), lessor.row(-2), lessor.row(2)) == (name, row, None)
+    assert LeaseExpireRequest(-2, 5).encode() == name[-8:] + row[-8:]
+
+
+def test_lessor_counts_only_successful_requests() -> None:
+    _, lessor = _with_lease(3)
+    lessor.grant(2, 60, 2)
+    with pytest.raises(LeaseExistsError):
+        lessor.grant(2, 100, 3)
+    memory_bytes = lessor.memory_bytes
+    lessor.renew(1)
+    lessor.renew(1)
+    lessor.revoke(1)
+    assert (lessor.renewed_count, lessor.revoked_count, lessor.expired_count) == (2, 1, 0)
+    assert lessor.granted_ttls.total == 63
+    assert list(lessor.granted_ttls.bounds) == [2**power for power in range(24)], "as in etcd"
+    assert memory_bytes == 2 * lessor.memory_bytes > 0
+
+
+@pytest.mark.parametrize(("ttl", "seconds_left"), [(5, 50), (70, 70)])
+def test_corrected_ttl_never_brings_the_expiry_forward(ttl: int, seconds_left: int) -> None:
+    clock, lessor = _with_lease(60)
+    clock.now += 10
+    lessor.set_ttl(1, ttl)
+    lease = lessor.get(1)
+    assert (lease.ttl, lease.remaining_ttl, lessor.seconds_left(lease)) == (ttl, ttl, seconds_left)
+    assert lessor.seconds_left(lessor.renew(1)) == seconds_left
+
+
+def expiry_times(clock: ManualClock, lessor: Lessor, seconds: int) -> list[tuple[int, int]]:
+    """Waits, and returns the second and the lease ID of each expiry request."""
+    found = []
+    for second in range(1, seconds + 1):
+        clock.now += 1
+        found += [(second, each.lease) for each in lessor.collect_expired(10)]
+        assert not lessor.has_due_leases()
+    return found
+
+
+def test_expiry_is_requested_once_a_second_even_if_the_id_was_used_before() -> None:
+    clock, lessor = _with_lease(1)
+    assert not Lessor(clock).has_due_leases()
+    lessor.revoke(1)
+    lessor.grant(1, 3, 2)
+    assert expiry_times(clock, lessor, 4) == [(3, 1), (4, 1)]
+
+
+def test_held_lease_expires_only_after_its_release() -> None:
+    clock, lessor = _with_lease(3)
+    lessor.get(1).holds += 1
+    assert expiry_times(clock, lessor, 30) == []
+    lessor.get(1).holds -= 1
+    assert expiry_times(clock, lessor, 1) == [(1, 1)]
+
+
+@pytest.mark.parametrize(("outage_s", "expires_after"), [(1.5, 1), (2.0, 2)])
+def test_outage_helps_only_a_lease_that_was_alive_at_its_start(
+    outage_s: float, expires_after: int
+) -> None:
+    clock, lessor = _with_lease(3)
+    clock.now += 5
+    lessor.defer_expiry(outage_s)
+    assert expiry_times(clock, lessor, expires_after) == [(expires_after, 1)]
+
+
+def test_new_leader_restarts_leases_from_their_checkpoints() -> None:
+    clock, lessor = _with_lease(60)
+    lessor.grant(2, 1, 2)
+    lessor.checkpoint(1, 5)
+    lease = lessor.get(1)
+    lease.pending_checkpoints = 1
+    assert expiry_times(clock, lessor, 1) == [(1, 2)]
+    lessor.restart_all_ttls(1)
+    assert (lease.pending_checkpoints, lessor.get(2).is_expired) == (0, False)
+    assert expiry_times(clock, lessor, 2) == [(2, 2)]
+    lessor.revoke(2)
+    assert expiry_times(clock, lessor, 4) == [(4, 1)]
+
+
+def test_checkpoint_is_due_in_the_last_second_but_not_while_one_is_pending() -> None:
+    clock, lessor = _with_lease(301)
+    clock.now += 300.5
+    assert lessor.needs_checkpoint(lessor.get(1))
+    lessor.get(1).pending_checkpoints = 1
+    assert not lessor.needs_checkpoint(lessor.get(1))
+
+
+def test_snapshot_keeps_the_later_expiry_only_of_the_same_grant() -> None:
+    clock, lessor = _with_lease(9)
+    for lease, ttl in (2, 1), (3, 9), (4, 1):
+        lessor.grant(lease, ttl, 1)
+    snapshot = Lessor(lambda: 0.0)
+    for lease, grant_index in (1, 1), (2, 1), (3, 2), (5, 2):
+        snapshot.grant(lease, 60, grant_index)
+        snapshot.checkpoint(lease, 2)
+    lessor.replace_with(snapshot)
+    assert {each.id: lessor.seconds_left(each) for each in lessor} == {1: 9, 2: 2, 3: 2, 5: 2}
+    assert expiry_times(clock, lessor, 2) == [(2, 2), (2, 3), (2, 5)]
+
+
+def test_past_outages_take_no_memory() -> None:
+    clock, lessor = _with_lease(3)
+    tracemalloc.start()
+    try:
+        for _ in range(1000):
+            clock.now += 1
+            lessor.defer_expiry(0.5)
+        snapshot = tracemalloc.take_snapshot()
+    finally:
+        tracemalloc.stop()
+    own = snapshot.filter_traces([tracemalloc.Filter(True, "*lessor.py")])
+    assert sum(each.size for each in own.traces) < 10_000

@@ -10,9 +10,10 @@ from rusd.pb.rpc_pb2 import LeaseGrantRequest, PutRequest
 from rusd.runtime import replicated_rules as rules
 from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.lessor import LeaseExpireRequest
-from rusd.statemachine.revision_authors import RevisionAuthors, author_of
+from rusd.statemachine.revision_authors import RevisionAuthors, author_of, latest_author_row
 from tests.support.inprocess_member import RunningMember, running
 from tests.support.mvcc.keyspace_harness import KeyspaceHarness
+from tests.support.state_machine import APP, ENABLE_AUTH, ROOT, StateMachine
 from tests.support.users import AuthUsers
 
 PUT = PutRequest(key=b"a", value=b"1")
@@ -89,3 +90,13 @@ def test_compaction_keeps_authors_of_last_million_revisions(tmp_path: Path) -> N
         found = [author_of(keyspace.backend.state, each) for each in (9, 10, 20, 29, 30, 99)]
         assert found == ["", first, "b", "b", "c", "c"]
     opened.close()
+
+
+def test_author_row_is_written_only_when_the_user_changes(machine: StateMachine) -> None:
+    assert latest_author_row(machine.tables.state) is None
+    machine.apply(*ENABLE_AUTH, ROOT, PUT, ROOT, PUT, APP, PUT)
+    machine.restart()
+    machine.apply(APP, PUT)
+    rows = [(b"writer/\0\0\0\0\0\0\0\2", b"root"), (b"writer/\0\0\0\0\0\0\0\4", b"app")]
+    assert machine.rows(b"writer/") == dict(rows)
+    assert latest_author_row(machine.tables.state) == rows[-1]

@@ -3,7 +3,9 @@
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from struct import unpack
 from typing import Any
+from zlib import crc32
 
 import pytest
 
@@ -14,16 +16,20 @@ from rusd.pb import standby_pb2
 from rusd.pb.quota_pb2 import PrefixQuota
 from rusd.runtime import replicated_rules as rules
 from rusd.runtime.replicated_rules import FENCE_PREFIX
+from rusd.statemachine.alarms import NoSpaceError
 from rusd.statemachine.entry import EntryRequest, RequestKind, encode
 from rusd.statemachine.space_reserve import RESERVE_ROW_PREFIX
 from tests.support.inprocess_member import RunningMember, running
 from tests.support.prefix_quota_requests import delete_prefix, if_exists, put, swap, txn
+from tests.support.state_machine import APP, ENABLE_AUTH, ROOT, StateMachine
 
 LEASE = b"/registry/leases/kube-system/scheduler"
 BUSY = b"/registry/reports/default/1"
 _POOL_BYTES = 400_000
 _RAISE = rpc.AlarmRequest(action="ACTIVATE", alarm="NOSPACE")
 _CLEAR = rpc.AlarmRequest(action="DEACTIVATE", alarm="NOSPACE")
+_CHARGE_200 = if_exists(b"a", put(b"a", 70))
+"""A write that is charged 200 bytes."""
 
 
 @pytest.fixture(autouse=True)
@@ -171,3 +177,99 @@ async def test_reserve_is_closed_unless_the_cluster_is_writable(tmp_path: Path) 
             member.applier.role.has_unnotified_changes = False  # starts none of the phase's jobs
             is_primary = phase == standby_pb2.PRIMARY
             assert is_overwrite_applied(member) == is_primary, name
+
+
+def charges(machine: StateMachine) -> dict[int, tuple[int, ...]]:
+    """Returns the stored growth, older history and newer history of each share."""
+    rows = machine.rows(b"reserve/share/")
+    found = {name[-1]: unpack(">QQQ", row) for name, row in rows.items()}
+    assert machine.applier.reserve.used_bytes == sum(map(sum, found.values()))
+    return found
+
+
+def test_write_is_charged_to_the_share_of_its_prefix(machine: StateMachine) -> None:
+    marker = rules.COMPACTION_MARKER_KEY
+    machine.apply(put(b"/a/b/c/1", 10), put(b"/a/b/c/2", 10), put(b"/a/b/d/1", 10), _RAISE)
+    machine.apply(
+        swap(put(b"/a/b/c/1", 30), 2),
+        if_exists(b"/a/b/c/2", put(b"/a/b/c/2", 15)),
+        swap(put(b"/a/b/d/1", 4), 4),
+        swap(put(b"/a/b/d/1", 99), 4),  # fails its comparison
+        swap(put(marker, 1), 0),
+    )
+    overhead = 2 * 8 + rules.RESERVE_ROW_OVERHEAD_BYTES
+    assert charges(machine) == {
+        crc32(b"/a/b/c/") % 255: (20 + 5, 0, 2 * (overhead + 10)),
+        crc32(b"/a/b/d/") % 255: (0, 0, overhead + 4),
+        255: (len(marker) + 1, 0, len(marker) + rules.RESERVE_ROW_OVERHEAD_BYTES),
+    }
+
+
+def test_reserve_rejects_reads_of_unbounded_cost_and_foreign_comparisons(
+    machine: StateMachine,
+) -> None:
+    machine.apply(put(b"a"), put(b"b"), _RAISE)
+    largest = rules.RESERVE_MAX_WRITE_BYTES - 1
+    requests = [
+        txn(put(b"a"), compare=[{"key": b"b", "target": "MOD", "mod_revision": 3}]),
+        if_exists(b"a", put(b"a"), failure=[{"request_range": {"key": b"a", "range_end": b"z"}}]),
+        if_exists(b"a", put(b"a"), failure=[{"request_range": {"key": b"a", "revision": 1}}]),
+        if_exists(b"a", put(b"a", prev_kv=True)),
+        swap(put(b"new"), 0),
+        swap(put(b"a", largest + 1), 2),
+    ]
+    assert machine.apply(*requests) == [NoSpaceError] * len(requests)
+    machine.apply(swap(put(b"a", largest), 2), txn(delete_prefix(b"b")))
+    assert (machine.keyspace.revision, machine.keys()) == (5, [b"a"])
+
+
+@pytest.mark.parametrize(
+    ("guaranteed", "pool", "accepted"), [(600, 0, 3), (599, 0, 2), (0, 1000, 3), (0, 999, 2)]
+)
+def test_share_is_limited_by_its_guarantee_or_by_the_free_part_of_the_pool(
+    machine: StateMachine,
+    monkeypatch: pytest.MonkeyPatch,
+    guaranteed: int,
+    pool: int,
+    accepted: int,
+) -> None:
+    monkeypatch.setattr(rules, "RESERVE_GUARANTEED_SHARE_BYTES", guaranteed)
+    monkeypatch.setattr(rules, "RESERVE_POOL_BYTES", pool)
+    machine.apply(put(b"a"), _RAISE)
+    outcomes = machine.apply(*[_CHARGE_200] * 4)
+    assert outcomes[accepted:] == [NoSpaceError] * (4 - accepted)
+    assert machine.applier.reserve.used_bytes == 200 * accepted
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_history_is_refunded_by_the_first_compaction_that_is_known_to_cover_it(
+    machine: StateMachine, restarts: bool
+) -> None:
+    def compaction(revision: int) -> rpc.CompactionRequest:
+        return rpc.CompactionRequest(revision=revision)
+
+    other_alarm = rpc.AlarmRequest(action="DEACTIVATE", alarm="CORRUPT")
+    machine.apply(put(b"a", 70), _RAISE)
+    entries: list[tuple[list[Any], list[tuple[int, int, int]]]] = [
+        ([_CHARGE_200, _CHARGE_200, compaction(2)], [(0, 400, 0)]),
+        ([_CHARGE_200, compaction(3), other_alarm], [(0, 400, 200)]),
+        ([compaction(4)], [(0, 200, 0)]),
+        ([_CHARGE_200, compaction(6)], [(0, 0, 0)]),
+        ([_CHARGE_200] * 3 + [compaction(7)], [(0, 600, 0)]),
+        ([_CLEAR], []),
+        ([_RAISE, _CHARGE_200, compaction(8)], [(0, 200, 0)]),
+    ]
+    for requests, expected in entries:
+        machine.apply(*requests)
+        assert list(charges(machine).values()) == expected
+        if restarts:
+            machine.restart()
+
+
+def test_reserve_tells_a_user_without_permission_only_that_there_is_no_space(
+    machine: StateMachine,
+) -> None:
+    machine.apply(put(b"z"), _RAISE, *ENABLE_AUTH)
+    overwrite_z = swap(put(b"z"), 2)
+    *rejected, (revision, _) = machine.apply(overwrite_z, APP, overwrite_z, ROOT, overwrite_z)
+    assert (rejected, revision) == ([NoSpaceError, NoSpaceError], 3)
