@@ -1,11 +1,15 @@
 """Tests of the parts of the production environment that do more than delegate."""
 
+import asyncio
+import os
 import sys
 import threading
 from queue import SimpleQueue
+from unittest.mock import Mock, call
 
 import pytest
 
+from rusd.client.options import Options
 from rusd.node import environment
 from rusd.node.environment import REAL_ENVIRONMENT
 from tests.support.programs import run_command
@@ -52,3 +56,38 @@ asyncio.run(main())
 def test_grpc_starts_no_threads_in_a_forked_worker() -> None:
     """Such threads sometimes aborted a standby's bcrypt worker before it was executed."""
     assert run_command(sys.executable, "-c", _FORK_WITH_OPEN_CHANNEL).stdout == "1\n"
+
+
+def test_put_and_yield_does_not_wait_for_a_busy_thread() -> None:
+    queue: SimpleQueue[int] = SimpleQueue()
+    REAL_ENVIRONMENT.put_and_yield(queue, 7)
+    assert queue.get_nowait() == 7
+
+
+def test_started_thread_does_not_keep_the_process_alive() -> None:
+    seen: list[threading.Thread] = []
+    REAL_ENVIRONMENT.start_thread(lambda: seen.append(threading.current_thread()), "name").join()
+    assert [(each.name, each.daemon) for each in seen] == [("name", True)]
+
+
+@pytest.mark.parametrize(
+    ("endpoint", "address"),
+    [("http://[::1]:7", "[::1]:7"), ("unix:///run/rusd", "unix:/run/rusd"), ("http://a b:7", None)],
+)
+@pytest.mark.parametrize("is_blocking", [True, False])
+def test_grpc_is_configured_and_given_the_addresses_of_an_endpoint(
+    monkeypatch: pytest.MonkeyPatch, endpoint: str, address: str | None, is_blocking: bool
+) -> None:
+    monkeypatch.setattr(os, "environ", {})
+    dial = Mock(side_effect=InterruptedError)
+    for module in ("connection", "dialing"):
+        monkeypatch.setattr(f"rusd.client.{module}.channel_arguments", dial)
+    options = Options(endpoints=(endpoint,))
+
+    async def open_channel() -> None:
+        await REAL_ENVIRONMENT.open_channel(endpoint, options)
+
+    with pytest.raises(InterruptedError if address else ConnectionError):
+        REAL_ENVIRONMENT.connect_client(options) if is_blocking else asyncio.run(open_channel())
+    assert dial.mock_calls == ([call(endpoint, options, address)] if address else [])
+    assert (os.environ["GRPC_VERBOSITY"], os.environ["GRPC_ENABLE_FORK_SUPPORT"]) == ("NONE", "0")

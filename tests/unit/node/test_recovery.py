@@ -19,6 +19,7 @@ from rusd.node.limits import REPLICATION_LIMITS, ReplicationLimits
 from rusd.node.recovery import RecoveredState, initialize_wal, recover
 from rusd.pb.rpc_pb2 import Member, PutRequest
 from rusd.raft.confchange import ConfChange
+from rusd.raft.history import decode_epoch
 from rusd.raft.message import ConfState, Entry, EntryKind, HardState, Snapshot
 from rusd.runtime.log import NULL_LOGGER
 from rusd.statemachine.apply import Applier
@@ -490,3 +491,16 @@ def test_recovery_reports_a_lost_state_row_as_corruption(tmp_path: Path, row: by
         del state
     with pytest.raises((CorruptBackendError, CorruptDataDirError)), directory.recovered():
         pass
+
+
+def test_force_new_cluster_promotes_a_read_replica(directory: MemberDirectory) -> None:
+    """The log may also have configuration changes without a membership change."""
+    replica = member(4, learner=True)
+    replica.isReadReplica = True
+    with directory.recovered(JOINING_MEMBER._replace(member=replica)):
+        pass
+    directory.append([Entry(2, 1, ConfChange().encode(), EntryKind.CONF_CHANGE)])
+    with directory.recovered(force_new_cluster=True) as (applier, persisted):
+        assert decode_epoch(2, persisted.entries[1].data).is_root
+        apply(applier, persisted.entries[1:])
+        assert applier.membership.members == {4: member(4)}

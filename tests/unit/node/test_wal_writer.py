@@ -4,9 +4,11 @@ import asyncio
 import errno
 import threading
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
+from queue import SimpleQueue
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 
@@ -18,6 +20,7 @@ from rusd.storage.wal import Wal
 from tests.support.inprocess_cluster import BlockableDisk
 from tests.support.inprocess_member import until
 from tests.support.limits import SMALL_WAL
+from tests.support.node.scripted_member import NonblockingQueue, ThreadlessEnvironment, settle
 
 
 class GatedWal:
@@ -139,3 +142,20 @@ async def test_close_on_full_disk_reports_failure(tmp_path: Path) -> None:
 def sync_on_full_disk() -> None:
     """Replaces `Wal.sync` to simulate a full disk."""
     raise WalDiskFullError(errno.ENOSPC, "No space left on device")
+
+
+async def test_only_an_urgent_job_for_an_idle_writer_waits_for_the_thread(tmp_path: Path) -> None:
+    """A busy thread would not take the job, and the event loop would wait in vain."""
+    put_and_yield = Mock(side_effect=SimpleQueue.put)
+    environment = ThreadlessEnvironment(create_queue=NonblockingQueue, put_and_yield=put_and_yield)
+    done = Mock()
+    waits = []
+    with closing(Wal(tmp_path, limits=SMALL_WAL)) as wal:
+        writer = WalWriter(wal, asyncio.get_running_loop(), Mock(), environment=environment)
+        for urgencies in ([True, True], [False, True], [True]):
+            for is_urgent in urgencies:
+                writer.submit(lambda _: None, done, is_urgent=is_urgent)
+                waits.append(put_and_yield.call_count)
+            environment.threads[0]()
+            await settle()
+    assert (waits, done.call_count) == ([1, 1, 1, 1, 2], 5)

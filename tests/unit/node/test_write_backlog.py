@@ -11,10 +11,11 @@ from rusd.api import errors
 from rusd.node.proposal import MEMBER_CALLER
 from rusd.node.proposer import ProposalLimits
 from rusd.node.read_barrier import ReadScope
-from rusd.node.write_backlog import REQUEST_OVERHEAD_BYTES, WriteBacklog
+from rusd.node.write_backlog import REQUEST_OVERHEAD_BYTES, WriteBacklog, estimate_cost_s
 from rusd.pb import rpc_pb2 as rpc
 from rusd.raft.message import Entry, EntryKind
 from rusd.runtime.steps import Steps
+from rusd.statemachine.apply import REQUEST_PARSERS
 from rusd.statemachine.entry import EntryRequest, RequestKind, decode, encode
 from tests.support.inprocess_cluster import inprocess_cluster
 from tests.support.inprocess_member import (
@@ -167,3 +168,93 @@ async def test_renewal_passes_long_key_write_but_no_revocation(
             is_finished.set()
         await read
         assert await renewal == (0 if revoked_lease == 7 else 10)
+
+
+def request_of(
+    caller: ResponseRecorder, size: int = 0, kind: int = RequestKind.PUT, keys: int = 0
+) -> EntryRequest:
+    """Returns a request whose message has `size` bytes: 0, or at least 131."""
+    message = rpc.PutRequest(key=bytes(max(0, size - 3))).SerializeToString()
+    request = EntryRequest(kind, message, "parsed", caller)
+    request.key_count = keys
+    return request
+
+
+def test_cost_estimate_adds_up_requests_bytes_and_keys() -> None:
+    parts = [estimate_cost_s(1, 0, 0), estimate_cost_s(0, 1, 0), estimate_cost_s(0, 0, 1)]
+    assert min(parts) > 0
+    assert estimate_cost_s(1, 1, 1) == pytest.approx(sum(parts))
+
+
+@pytest.mark.parametrize(
+    ("max_requests", "max_bytes", "max_costs", "count"),
+    [
+        (9, 9000, 9, 4),
+        (3, 9000, 9, 3),
+        (9, 400, 9, 2),
+        (9, 401, 9, 3),
+        (9, 9000, 2, 2),
+        (9, 9000, 1.9, 1),
+        (9, 9000, 0, 1),
+    ],
+)
+def test_batch_is_limited_by_requests_bytes_and_cost(
+    max_requests: int, max_bytes: int, max_costs: float, count: int
+) -> None:
+    backlog = WriteBacklog()
+    requests = [request_of(Connection("a"), 200, keys=5) for _ in range(4)]
+    backlog.extend(requests, 0.0)
+    max_cost_s = max_costs * estimate_cost_s(1, 200, 5)
+    assert backlog.take(max_requests, max_bytes, max_cost_s) == requests[:count]
+    assert (backlog.count, backlog.size_bytes) == (4 - count, 200 * (4 - count))
+
+
+@pytest.mark.parametrize(
+    ("keys", "apply_costs", "fewest", "most"),
+    [(0, 0, 0, 1), (0, 10, 9, 10), (0, 10**6, 199, 200), (25, 0, 10, 11)],
+    ids=["faster", "slower", "paused process", "many keys"],
+)
+def test_flow_is_charged_its_estimate_or_a_bounded_higher_measurement(
+    keys: int, apply_costs: int, fewest: int, most: int
+) -> None:
+    backlog = WriteBacklog()
+    costly = [request_of(Connection("costly"), keys=keys) for _ in range(2)]
+    backlog.extend([*costly, *(request_of(Connection("cheap")) for _ in range(300))], 0.0)
+    assert backlog.take(1, 1, 1.0) == costly[:1]
+    backlog.charge_measured(costly[0], apply_costs * estimate_cost_s(1, 0, 0))
+    overtakers = backlog.take(400, 1, 1.0).index(costly[1])
+    assert max(1, fewest) <= overtakers <= most + 1
+
+
+def test_earliest_arrival_is_a_lower_bound_that_restarts_with_an_empty_backlog() -> None:
+    backlog = WriteBacklog()
+    bounds = []
+    for arrived_at in (5.0, 7.0, 3.0):
+        backlog.extend([request_of(Connection("a"))], arrived_at)
+        bounds.append(backlog.earliest_arrival)
+    backlog.put_back(backlog.take(3, 1, 1.0)[1:2])
+    assert [*bounds, backlog.earliest_arrival] == [5, 5, 3, 7]
+
+
+def test_large_writes_wait_unparsed_in_a_long_backlog() -> None:
+    client = Connection("a")
+    early = request_of(client, 5000)
+    kept = [request_of(client, 200), request_of(client, 5000, RequestKind.DELETE_RANGE)]
+    unparsed = [request_of(client, 5000), request_of(client, kind=RequestKind.TXN, keys=1)]
+    without_parser = EntryRequest(RequestKind.BATCH, b"", None, client)
+    backlog = WriteBacklog()
+    backlog.extend([early, *[without_parser] * 100, *kept, *unparsed], 0.0)
+    assert [each.parsed for each in (early, *kept, *unparsed)] == ["parsed"] * 3 + [None] * 2
+    backlog.take(200, 10**6, 1.0)
+    assert [each.parsed for each in (early, *kept)] == ["parsed"] * 3
+    assert [type(each.parsed) for each in unparsed] == [
+        type(REQUEST_PARSERS[each.kind](each.message)) for each in unparsed
+    ]
+
+
+def test_shedding_counts_both_the_requests_and_their_bytes() -> None:
+    backlog = WriteBacklog()
+    many = [request_of(Connection("many")) for _ in range(3)]
+    large = request_of(Connection("large"), 3 * REQUEST_OVERHEAD_BYTES // 2)
+    backlog.extend([*many, large], 0.0)
+    assert [backlog.shed() for _ in range(4)] == [many[2], large, many[1], many[0]]
