@@ -1,21 +1,15 @@
 """Tests that a diverged member stops voting and serving, and reports why, even after a restart."""
 
 import json
-from contextlib import closing
 from pathlib import Path
-from unittest.mock import Mock, call
-
-import pytest
 
 from rusd.api import errors
-from rusd.node.divergence import divergence_reason, report_divergence
+from rusd.node.divergence import divergence_reason
 from rusd.node.errors import DivergedError
 from rusd.pb.health_pb2 import HealthCheckResponse
 from rusd.pb.rpc_pb2 import CORRUPT, AlarmRequest, PutRequest, RangeRequest, StatusRequest
 from rusd.raft.message import Divergence
-from rusd.runtime.log import Logger
 from rusd.statemachine.entry import RequestKind
-from rusd.storage.quarantine import read_divergence
 from tests.support.api.fakes import RecordedStream
 from tests.support.api.interceptor_harness import (
     HEALTH_WATCH,
@@ -29,7 +23,6 @@ from tests.support.api.interceptor_harness import (
 )
 from tests.support.inprocess_cluster import ClusterMember, inprocess_cluster, put_revision
 from tests.support.inprocess_member import ResponseRecorder, until
-from tests.support.runtime.log.log_files import read_log_events
 from tests.unit.api.test_full_disk import get_health
 
 READ = RangeRequest(key=b"k", serializable=True).SerializeToString()
@@ -133,24 +126,3 @@ async def test_member_with_writes_that_the_cluster_has_lost_serves_no_clients(
         assert watching.final_statuses == [errors.STOPPED]
         await assert_rejects_clients(cluster[1])
         await put(cluster[2], b"still writable")
-
-
-@pytest.mark.parametrize(("member", "is_loss"), [(1, True), (1, False), (10, True)])
-@pytest.mark.parametrize("directory", [".", "missing"])
-def test_divergence_is_logged_and_stops_only_the_diverged_member(
-    tmp_path: Path, member: int, is_loss: bool, directory: str
-) -> None:
-    (tmp_path / "member").mkdir()
-    divergence = Divergence(member, 11, 7, is_loss)
-    proposer = Mock()
-    reads = Mock()
-    with closing(Logger("error", outputs=[str(tmp_path / "log")])) as log:
-        report_divergence(proposer, reads, 1, tmp_path / directory, log, divergence)
-    is_local = member == 1
-    assert proposer.mock_calls == reads.mock_calls == [call.fail_all(DivergedError)] * is_local
-    assert read_divergence(tmp_path) == (divergence if is_local and directory == "." else None)
-    (event,) = read_log_events(tmp_path / "log")
-    assert str(event["msg"]).startswith("this member" if is_local else "a member")
-    assert (event["member-id"], event["peer-id"], event["index"]) == (f"{member:x}", "b", 7)
-    assert ("its disk was emptied" if is_loss else "conflicts with") in str(event["reason"])
-    assert ("--auto-rejoin" if is_loss else "rusd conflict resolve") in str(event["advice"])

@@ -58,7 +58,11 @@ class ApplyingMember:
             status_of=errors.status_of,
             log=log,
             limits=ProposalLimits(slow_apply_s=1.0, slow_request_s=4.0),
-            environment=Environment(now=self.clock, thread_time=lambda: self.clock.now / 2),
+            environment=Environment(
+                now=self.clock,
+                thread_time=lambda: self.clock.now / 2,
+                is_backend_stalled=lambda _: self.keyspace.revision > 2,
+            ),
         )
         self.entry_applier.on_epoch.append(lambda: self.events.append("epoch"))
         self.entry_applier.after_entry.subscribe(
@@ -130,6 +134,8 @@ def test_entries_of_others_record_epochs_and_how_far_the_wal_lags(tmp_path: Path
     epoch = Epoch(2, b"sixteen byte ID.")
     with applying_member(tmp_path) as local:
         keyspace = local.keyspace
+        local.applier.on_internal_error = internal_errors = Mock()
+        assert not local.entry_applier.is_write_stalled()
         keyspace.set_durable_log_position(DurableLogPosition(1, 1))
         assert local.apply(epoch.encode(), EntryKind.EPOCH) == ["epoch", "after"]
         assert load_epochs(keyspace.backend.state)[-1] == epoch
@@ -138,7 +144,8 @@ def test_entries_of_others_record_epochs_and_how_far_the_wal_lags(tmp_path: Path
             assert local.apply(put(index).data) == ["after"]
             positions.append(keyspace.durable_log_position)
         assert (positions, keyspace.revision) == ([None, None, DurableLogPosition(3, 2)], 3)
-        assert not local.entry_applier.is_write_stalled()
+        assert local.entry_applier.is_write_stalled()
+    assert not internal_errors.called
 
 
 def test_own_batches_are_timed_and_the_largest_requests_of_slow_ones_logged(tmp_path: Path) -> None:

@@ -1,6 +1,7 @@
 """Tests of the exact points at which the log is truncated, and a lagging follower is given up."""
 
 import asyncio
+import sys
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Any
@@ -131,7 +132,8 @@ async def test_wal_is_truncated_up_to_each_successful_flush(entries: int, entry_
     log = TruncatedLog(flush_entries=entries)
     counts = []
     for index, outcome in ((13, ""), (14, ""), (22, "ok"), (23, "error"), (26, ""), (27, "ok")):
-        log.apply_to(index, entry_bytes)
+        while log.raw.applied < index:
+            log.apply_to(log.raw.applied + 1, entry_bytes)
         counts.append(len(log.flushes))
         if outcome == "ok":
             log.flushes[-1].set_result(None)
@@ -172,15 +174,16 @@ async def test_entries_are_retained_for_a_follower_that_can_use_them(
 
 @pytest.mark.parametrize(
     ("match", "spare_bytes", "given_up_at"),
-    [(12, 799, 20), (12, 800, 22), (13, 799, 20), (13, 800, 22), (14, 800, 24), (10, 800, 20)],
+    [(12, 799, 20), (12, 800, 22), (13, 799, 20), (13, 800, 22), (14, 800, 24), (0, 800, 20)],
 )
 async def test_follower_is_given_up_when_its_entries_exceed_the_spare_disk_space(
     match: int, spare_bytes: int, given_up_at: int
 ) -> None:
     log = TruncatedLog()
     log.spare_disk_bytes = spare_bytes
-    log.set_follower(match, match + 1)
-    assert log.apply_until_released(match + 1) == given_up_at
+    next_index = max(match, 10) + 1
+    log.set_follower(match, next_index)
+    assert log.apply_until_released(next_index) == given_up_at
     log.apply_to(30)
     assert ["disk space" in each.kwargs["reason"] for each in log.log.warn.mock_calls] == [True]
 
@@ -238,3 +241,11 @@ async def test_wal_is_truncated_without_another_flush_once_entries_are_released(
         log.replica.disk_full_error = OSError()
         log.replica.on_disk_full_change[0]()
         assert log.wal_starts == [17]
+
+
+async def test_truncation_points_do_not_accumulate() -> None:
+    log = TruncatedLog(truncation_step_entries=1, flush_entries=10**6)
+    before = sys.getallocatedblocks()
+    for index in range(11, 2000):
+        log.apply_to(index)
+    assert sys.getallocatedblocks() - before < 2000

@@ -11,6 +11,7 @@ import pytest
 from rusd.api import errors
 from rusd.auth.store import AuthIdentity
 from rusd.node.errors import DivergedError, LeaderLostError, StoppedError, TimedOutError
+from rusd.node.pending import ProposedBatch
 from rusd.node.proposal import MEMBER_CALLER, ProposalWaiter
 from rusd.node.proposer import ProposalLimits
 from rusd.node.write_backlog import REQUEST_OVERHEAD_BYTES, estimate_cost_s
@@ -48,7 +49,7 @@ class ProposingMember(ScriptedMember):
     """
 
     def __init__(self, directory: Path, **limits: Any) -> None:
-        defaults = {"batch_interval_s": 0.0, "request_timeout_s": 1.0}
+        defaults: dict[str, Any] = {"batch_interval_s": 0.0, "request_timeout_s": 1.0}
         super().__init__(directory, ProposalLimits(**defaults | limits))
         self.client = ResponseRecorder()
         self.responses = self.client.responses
@@ -135,10 +136,15 @@ async def test_requests_beyond_a_batch_limit_follow_in_order(
         member.propose(b"dd")
         assert member.proposer.queued == (2, 4)
         await settle()
-        assert member.take_batches() == [[b"aa", b"bb"], [b"cc", b"dd"]]
+        member.propose_singly(b"ee")
+        assert member.take_batches() == [[b"aa", b"bb"], [b"cc", b"dd"], [b"ee"]]
         assert [
             (each.cost_s, each.is_from_backlog) for each in member.pending.batches.values()
-        ] == [(estimate_cost_s(2, 4, keys), True) for keys in (200, 100)]
+        ] == [
+            (estimate_cost_s(2, 4, 200), True),
+            (estimate_cost_s(2, 4, 100), True),
+            (estimate_cost_s(1, 2, 0), False),
+        ]
 
 
 async def test_only_the_batch_with_its_origin_and_sequence_gets_responses(tmp_path: Path) -> None:
@@ -159,7 +165,7 @@ async def test_next_batch_is_sent_before_an_entry_is_applied(tmp_path: Path) -> 
         member.propose(b"a", b"b", b"c")
         await settle()
         member.take_batches()
-        during_apply = []
+        during_apply: list[list[bytes]] = []
         member.on_apply = lambda: during_apply.extend(member.take_batches())
         member.commit(member.forwarded[0])
         await settle()
@@ -215,6 +221,8 @@ async def test_paced_request_waits_for_one_interval_or_until_none_is_in_flight(
 ) -> None:
     with ProposingMember(tmp_path, batch_interval_s=0.003) as member:
         await member.follow()
+        member.propose_singly(*[b"a"] * 3)
+        assert member.proposer.in_flight == (3, 3), "a short burst is not paced"
         for _ in range(2):
             member.propose_singly(*[b"a"] * 10)
             await settle()
@@ -225,6 +233,23 @@ async def test_paced_request_waits_for_one_interval_or_until_none_is_in_flight(
         member.take_batches()
         member.commit(*member.forwarded)
         assert not member.proposer.queued[0]
+
+
+async def test_earlier_large_batches_delay_a_request_by_one_interval_at_most(
+    tmp_path: Path,
+) -> None:
+    with ProposingMember(tmp_path, batch_interval_s=0.003) as member:
+        await member.follow()
+        for _ in range(5):
+            member.commit(*member.forwarded[-1:])
+            member.propose(*[b"a"] * 50)
+            member.proposer.flush()
+            assert len(member.take_batches()) == 1
+        member.propose(b"b")
+        await member.timers.advance(0.002)
+        assert not member.take_batches()
+        await member.timers.advance(0.0011)
+        assert member.take_batches() == [[b"b"]]
 
 
 @pytest.mark.xfail(strict=True, reason="`propose` clears `_idle` only if it schedules a flush")
@@ -318,6 +343,17 @@ async def test_batches_shrink_while_they_apply_slowly_and_then_grow_again(tmp_pa
         assert sizes == [101, 101, 25, 6, 12, 16, 17, 35, 70, 101]
 
 
+async def test_batches_recover_soon_after_any_number_of_slow_ones(tmp_path: Path) -> None:
+    with ProposingMember(tmp_path) as member:
+        await member.follow()
+        batch = ProposedBatch([], 0.0, 0.0, 0, 2, 0.01, is_from_backlog=False)
+        for cpu_s in [1e9] * 20 + [0.0] * 10:
+            member.proposer.on_batch_applied(batch, cpu_s, [])
+        member.propose(*[b"a"] * 100)
+        await settle()
+        assert member.proposer.in_flight == (1, 100)
+
+
 @pytest.mark.parametrize(
     ("times", "cheap"), [([5.0, 5.0, 5.1], b"a"), ([5.0, 5.1, 5.1], b"b")], ids=["a", "b"]
 )
@@ -340,7 +376,8 @@ async def test_requests_wait_for_a_reachable_leader(tmp_path: Path) -> None:
         del member.connected_at[2]
         member.propose_singly(b"a")
         await member.follow(2)
-        assert member.proposer.queued == (1, 1)
+        member.commit(b"another member's entry")
+        assert (member.proposer.queued, await member.is_idle()) == ((1, 1), False)
         member.receive(MessageKind.HEARTBEAT, 3, 3)
         await settle()
         assert member.take_batches() == [[b"a"]]
@@ -389,7 +426,8 @@ async def test_full_queue_rejects_as_many_bytes_of_the_heaviest_client(tmp_path:
 
 
 async def test_full_queue_never_drops_an_accepted_lease_checkpoint(tmp_path: Path) -> None:
-    with ProposingMember(tmp_path, max_queued_bytes=0) as member:
+    limit = REQUEST_OVERHEAD_BYTES + len(b"checkpoint") - 1
+    with ProposingMember(tmp_path, max_queued_bytes=limit) as member:
         assert member.propose_checkpoint() + member.propose_checkpoint() == [True, False]
         assert member.propose(b"a") == [False]
         assert member.responses == {2: errors.WRITE_QUEUE_FULL}
@@ -494,12 +532,13 @@ async def test_stop_waits_for_pending_requests_until_its_timeout(
 
 async def test_waiting_for_idleness_raises_the_failure_of_the_replica(tmp_path: Path) -> None:
     with ProposingMember(tmp_path) as member:
-        for is_failed in (False, True):
+        for delay_s in (0, 0.25):  # a request before the failure, and one after it
             member.propose(b"a")
             waiting = asyncio.ensure_future(member.proposer.wait_idle())
             member.replica.fail(OSError())
-            await member.timers.advance(0.25 if is_failed else 0)
+            await member.timers.advance(delay_s)
             assert waiting.exception() is member.failures[0]
+            await member.timers.advance(0.25)
         member.failures.clear()
 
 
@@ -623,6 +662,9 @@ async def test_member_change_waits_for_a_leader_and_is_proposed_once(tmp_path: P
         await member.timers.advance(0.5)
         assert isinstance(first.exception(), TimedOutError)
         (waiter,) = member.pending.conf_changes.values()
+        member.commit(waiter.change.encode(), kind=EntryKind.CONF_CHANGE)
+        await member.fsync()
+        assert not await member.is_idle()
         waiter.done.set_result(None)
         assert await member.is_idle()
         assert (second.exception(), member.take_sent(MessageKind.PROPOSE)) == (None, [])

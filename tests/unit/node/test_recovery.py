@@ -5,13 +5,17 @@ import gc
 import shutil
 from collections.abc import Iterator
 from contextlib import closing
+from itertools import chain, repeat
 from pathlib import Path
+from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from rusd.mvcc.store.backend import scan
 from rusd.mvcc.store.errors import CorruptBackendError
 from rusd.mvcc.store.events import read_events
+from rusd.mvcc.store.keyspace import Keyspace
 from rusd.mvcc.store.metadata import ConsistentIndex, DurableLogPosition
 from rusd.node.errors import BootstrapError, CorruptDataDirError
 from rusd.node.identity import MemberIdentity
@@ -21,17 +25,18 @@ from rusd.pb.rpc_pb2 import Member, PutRequest
 from rusd.raft.confchange import ConfChange
 from rusd.raft.history import decode_epoch
 from rusd.raft.message import ConfState, Entry, EntryKind, HardState, Snapshot
-from rusd.runtime.log import NULL_LOGGER
+from rusd.runtime.log import NULL_LOGGER, Logger
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.entry import EntryRequest, RequestKind, encode
 from rusd.statemachine.epochs import EMPTY_CLUSTER_EPOCH
 from rusd.statemachine.lessor import Lessor
 from rusd.statemachine.membership import MemberAction, MemberChange
 from rusd.storage.engine import Engine
-from rusd.storage.wal import Wal
+from rusd.storage.wal import TornTail, Wal
 from tests.support.crash_injection import run_until_crash
 from tests.support.limits import SMALL_WAL
 from tests.support.mvcc.release import release_backend
+from tests.support.runtime.log.log_files import read_log_events
 
 
 def member(id_: int, *, learner: bool = False) -> Member:
@@ -182,6 +187,7 @@ def test_member_joins_after_an_interrupted_restore(directory: MemberDirectory) -
     """A separate --wal-dir keeps the WAL of a restore that did not finish."""
     with closing(Wal(directory.path / "wal", limits=SMALL_WAL)) as initial:
         initialize_wal(initial)
+        assert initial.hard_state == HardState(term=1)
     with directory.recovered(JOINING_MEMBER) as (_, persisted):
         assert persisted.hard_state.commit == 0
 
@@ -504,3 +510,114 @@ def test_force_new_cluster_promotes_a_read_replica(directory: MemberDirectory) -
         assert decode_epoch(2, persisted.entries[1].data).is_root
         apply(applier, persisted.entries[1:])
         assert applier.membership.members == {4: member(4)}
+
+
+class OpenBackend:
+    """A new member's backend, which stays open to be recovered with one WAL after another."""
+
+    def __init__(self, engine: Engine, wal: Wal) -> None:
+        self.engine = engine
+        self.wal = wal
+        self.flushed: list[tuple[ConsistentIndex, DurableLogPosition | None]] = []
+        """What each flush of the last recovery has made durable."""
+
+    def _load(self) -> Keyspace:
+        return Keyspace(self.engine.tables, Lessor(lambda: 0.0))
+
+    def _record_flush(self) -> None:
+        keyspace = self._load()
+        self.flushed.append((keyspace.consistent_index, keyspace.durable_log_position))
+
+    def recover(
+        self, identity: MemberIdentity | None = None, log: Logger = NULL_LOGGER, **options: Any
+    ) -> RecoveredState:
+        self.flushed.clear()
+        with patch.object(self.engine, "flush", self._record_flush):
+            return recover(self.engine, self.wal, Lessor(lambda: 0.0), identity, log, **options)
+
+    def set_applied(self, applied: ConsistentIndex, logged: DurableLogPosition | None) -> None:
+        keyspace = self._load()
+        keyspace.set_consistent_index(applied)
+        keyspace.set_durable_log_position(logged)
+        keyspace.write()
+
+    def set_wal(self, first: int, terms: list[int], hard_state: HardState) -> None:
+        self.wal.reset(first - 1, 1)
+        self.wal.append([put(index, term) for index, term in enumerate(terms, first)], hard_state)
+
+
+def test_first_start_is_flushed_and_logged_and_never_lowers_the_term(
+    directory: MemberDirectory, tmp_path: Path
+) -> None:
+    with directory.opened() as (engine, wal), closing(Logger(outputs=[f"{tmp_path}/log"])) as log:
+        backend = OpenBackend(engine, wal)
+        wal.append((), HardState(5, 3, 0))
+        wal.torn_tail = TornTail(Path("1.log"), 8, 9)
+        applier, state = backend.recover(INITIAL_MEMBER, log, level=2)
+        assert (state.snapshot, state.hard_state) == (FIRST_SNAPSHOT, HardState(5, 3, 1))
+        assert (backend.flushed, applier.feature_level.number) == ([((1, 1, 0), None)], 2)
+    torn, recovered = read_log_events(tmp_path / "log")
+    assert (torn["path"], recovered["msg"]) == ("1.log", "recovered the keyspace")
+
+
+def test_sole_member_restarts_its_leases_and_loads_no_applied_entries(
+    directory: MemberDirectory,
+) -> None:
+    with directory.opened() as (engine, wal):
+        backend = OpenBackend(engine, wal)
+        applier, _ = backend.recover(MemberIdentity(77, member(2)))
+        assert wal.hard_state.term == 1
+        applier.lessor.grant(7, 60, 1)
+        applier.keyspace.set_state_row(applier.lessor.row_name(7), applier.lessor.row(7))
+        apply(applier, (put(2),))
+        wal.append([put(2), put(3)], HardState(2, 2, 3))
+        slow_start = chain([0.0], repeat(50.0))
+        applier, state = recover(engine, wal, Lessor(slow_start.__next__), None, NULL_LOGGER)
+        assert (state.entries, state.hard_state) == ((put(3),), HardState(2, 2, 3))
+        assert applier.lessor.seconds_left(applier.lessor.get(7)) == 60
+
+
+def test_lagging_wal_is_reset_only_if_it_lacks_the_last_applied_entry(
+    directory: MemberDirectory,
+) -> None:
+    """The member has applied entry 5 of term 3, and with `requests` a part of the next."""
+    with directory.opened() as (engine, wal):
+        backend = OpenBackend(engine, wal)
+        backend.recover(INITIAL_MEMBER)
+        for first, terms, requests, is_reset, commit in (
+            (2, [2, 2], 0, True, 5),
+            (2, [2, 2, 2, 2], 0, True, 5),
+            (2, [2, 2, 2, 3], 0, False, 5),
+            (2, [2, 2, 3, 3], 1, True, 5),
+            (2, [2, 2, 3, 3, 3], 1, False, 6),
+            (5, [2], 0, True, 5),
+            (6, [3], 0, False, 5),
+        ):
+            applied = ConsistentIndex(3, 5, requests)
+            backend.set_applied(applied, DurableLogPosition(3, 3))
+            backend.set_wal(first, terms, HardState(3, 1, 1))
+            _, state = backend.recover()
+            assert [each.term for each in state.entries] == ([] if is_reset else terms)
+            assert backend.flushed == ([(applied, None)] if is_reset else [])
+            assert state.hard_state == HardState(3, 1, commit)
+
+
+def test_wal_that_does_not_reach_the_backend_is_rejected_unless_forced(
+    directory: MemberDirectory,
+) -> None:
+    with directory.opened() as (engine, wal):
+        backend = OpenBackend(engine, wal)
+        backend.recover(INITIAL_MEMBER)
+        backend.set_applied(ConsistentIndex(3, 5, 1), None)
+        for first, reason in ((7, "between them"), (4, "end of the log")):
+            backend.set_wal(first, [3], HardState(9, 3, 1))
+            with pytest.raises(CorruptDataDirError, match=reason):
+                backend.recover()
+            assert list(wal.entries(0)) == [put(first, 3)]
+        _, state = backend.recover(force_new_cluster=True)
+        assert (backend.flushed, state.hard_state) == ([((3, 6, 0), None)], HardState(9, 3, 9))
+
+        with closing(Wal(directory.path / "lost", limits=SMALL_WAL)) as empty:
+            with pytest.raises(CorruptDataDirError):
+                OpenBackend(engine, empty).recover()
+            assert not list(empty.directory.glob("*.log")), "the lost WAL can be put back"

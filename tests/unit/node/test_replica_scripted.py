@@ -417,6 +417,24 @@ async def test_applying_yields_to_the_event_loop_when_its_time_is_over(tmp_path:
         assert (reported, member.raw.applied, replica.applied_bytes) == ([3, 4, 5, 6], 6, 6)
 
 
+@pytest.mark.parametrize("calls_run", [True, False])
+async def test_output_that_applying_causes_is_processed_after_the_entry(
+    tmp_path: Path, calls_run: bool
+) -> None:
+    with ScriptedMember(tmp_path) as member:
+        await member.follow()
+
+        def propose() -> None:
+            member.raw.propose([b"b"])
+            if calls_run:
+                member.replica.run()
+            assert not member.sent
+
+        member.on_apply = propose
+        member.commit(b"a")
+        assert [each.kind for each in member.sent] == [MessageKind.PROPOSE]
+
+
 async def test_later_entries_wait_for_a_large_one(tmp_path: Path) -> None:
     with ScriptedMember(tmp_path) as member:
         replica = member.replica
@@ -450,7 +468,7 @@ async def test_write_stall_pauses_applying_and_is_timed(tmp_path: Path) -> None:
 async def test_write_stall_pauses_a_large_entry_before_any_step(tmp_path: Path) -> None:
     with ScriptedMember(tmp_path) as member:
         await member.follow()
-        steps = []
+        steps: list[bool] = []
 
         def stall() -> None:
             steps.append(member.is_stalled)
@@ -515,7 +533,7 @@ async def test_delayed_replica_tells_up_to_where_it_lacks_only_key_writes(
 async def test_only_delayed_requests_count_as_key_writes(tmp_path: Path) -> None:
     with ScriptedMember(tmp_path) as member:
         await member.follow()
-        answers = []
+        answers: list[bool] = []
         member.on_apply = lambda: answers.append(member.replica.lacks_only_key_writes(2))
         member.commit(PUT, PUT)
         member.is_stalled = True
