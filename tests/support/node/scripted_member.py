@@ -22,6 +22,7 @@ from rusd.node.pending import PendingProposals
 from rusd.node.proposer import ProposalLimits, Proposer
 from rusd.node.raft_transport import RaftTransport
 from rusd.node.replica import Replica
+from rusd.node.snapshot.staging import StagedSnapshot
 from rusd.raft.confchange import ConfChange
 from rusd.raft.message import (
     ConfState,
@@ -126,6 +127,24 @@ class ThreadlessEnvironment(Environment):
     def start_thread(self, run: Callable[[], None], name: str) -> JoinableThread:  # noqa: ARG002
         self.threads.append(run)
         return Mock(join=run)
+
+
+class RecordedSnapshot(StagedSnapshot):
+    """A snapshot without data, which records what the replica does with it."""
+
+    def __init__(self, index: int, term: int) -> None:
+        self.events: list[object] = []
+        super().__init__(
+            Snapshot(index, term, THREE_VOTERS),
+            Path(),
+            lambda: self.events.append("swap"),
+            lambda: self.events.append("discard"),
+        )
+        self.message = Message(MessageKind.SNAPSHOT, 1, 2, term, snapshot=self.snapshot)
+
+    def install(self, wal: Wal) -> None:
+        wal.reset(self.snapshot.index, self.snapshot.term)
+        self.events.append(wal.hard_state)
 
 
 class ScriptedMember:
@@ -283,6 +302,12 @@ class ScriptedMember:
             entries=tuple(Entry(raw.term, last + n, each, kind) for n, each in enumerate(data, 1)),
             epoch=raw.position_at(last).epoch,
         )
+
+    def deliver_snapshot(self, index: int, term: int = 2) -> RecordedSnapshot:
+        """Delivers a snapshot from member 2."""
+        staged = RecordedSnapshot(index, term)
+        self.replica.receive_snapshot(staged.message, staged)
+        return staged
 
     async def win_election(self) -> None:
         """Makes it the leader of the next term. No follower has its first entry yet."""

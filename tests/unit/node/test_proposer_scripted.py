@@ -4,7 +4,6 @@ import asyncio
 import logging
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 
@@ -17,7 +16,7 @@ from rusd.node.proposer import ProposalLimits
 from rusd.node.write_backlog import REQUEST_OVERHEAD_BYTES, estimate_cost_s
 from rusd.pb.rpc_pb2 import NOSPACE, AlarmRequest, Member
 from rusd.raft.confchange import ConfChangeError
-from rusd.raft.message import EntryKind, Message, MessageKind, Snapshot
+from rusd.raft.message import EntryKind, MessageKind
 from rusd.statemachine.alarms import FencedError
 from rusd.statemachine.entry import (
     MEMBER_IDENTITY,
@@ -32,7 +31,7 @@ from rusd.statemachine.membership import MemberAction, MemberChange, MemberNotFo
 from rusd.wire.memory_budget import MemoryBudget, Reservation
 from rusd.wire.refusals import Refusals
 from tests.support.inprocess_member import ResponseRecorder
-from tests.support.node.scripted_member import START, THREE_VOTERS, ScriptedMember, settle
+from tests.support.node.scripted_member import START, ScriptedMember, settle
 
 ADD_LEARNER = MemberChange(MemberAction.ADD_LEARNER, Member(ID=4))
 
@@ -634,9 +633,7 @@ async def test_batch_that_a_snapshot_may_contain_is_not_requeued(tmp_path: Path)
     with ProposingMember(tmp_path) as member:
         await member.follow()
         member.propose_singly(b"a")
-        snapshot = Snapshot(9, 2, THREE_VOTERS)
-        message = Message(MessageKind.SNAPSHOT, 1, 2, 2, snapshot=snapshot)
-        member.replica.receive_snapshot(message, Mock(snapshot=snapshot))
+        member.deliver_snapshot(9)
         await member.fsync()
         await member.follow(3)
         member.commit(b"an entry of the new term")

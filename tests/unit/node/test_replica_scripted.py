@@ -8,7 +8,6 @@ from unittest.mock import Mock
 import pytest
 
 from rusd.mvcc.store.backend import WRITE_STALL_POLL_INTERVAL_S
-from rusd.node.snapshot.staging import StagedSnapshot
 from rusd.pb.rpc_pb2 import CORRUPT, NOSPACE
 from rusd.raft.confchange import ConfChange, ConfChangeKind
 from rusd.raft.message import (
@@ -21,43 +20,17 @@ from rusd.raft.message import (
     MessageKind,
     ReadState,
     Role,
-    Snapshot,
 )
 from rusd.runtime.log import Logger
 from rusd.runtime.memory_plan import limit_memory
 from rusd.statemachine.alarms import ActiveAlarm
 from rusd.statemachine.entry import EntryRequest, RequestKind, encode
-from rusd.storage.wal import Wal
-from tests.support.node.scripted_member import START, THREE_VOTERS, ScriptedMember, settle
+from tests.support.node.scripted_member import START, RecordedSnapshot, ScriptedMember, settle
 from tests.support.runtime.log.log_files import read_log_events
 
 SOLE_VOTER = ConfState(voters=(1,))
 PUT = encode([EntryRequest(RequestKind.PUT, b"")], 2, 1)
 REVOKE = encode([EntryRequest(RequestKind.LEASE_REVOKE, b"")], 2, 1)
-
-
-class RecordedSnapshot(StagedSnapshot):
-    """A snapshot without data, which records what the replica does with it."""
-
-    def __init__(self, index: int, term: int) -> None:
-        self.events: list[object] = []
-        super().__init__(
-            Snapshot(index, term, THREE_VOTERS),
-            Path(),
-            lambda: self.events.append("swap"),
-            lambda: self.events.append("discard"),
-        )
-        self.message = Message(MessageKind.SNAPSHOT, 1, 2, term, snapshot=self.snapshot)
-
-    def install(self, wal: Wal) -> None:
-        wal.reset(self.snapshot.index, self.snapshot.term)
-        self.events.append(wal.hard_state)
-
-
-def deliver_snapshot(member: ScriptedMember, index: int, term: int = 2) -> RecordedSnapshot:
-    staged = RecordedSnapshot(index, term)
-    member.replica.receive_snapshot(staged.message, staged)
-    return staged
 
 
 def acknowledged(member: ScriptedMember) -> list[int]:
@@ -341,7 +314,7 @@ async def test_term_is_durable_before_a_snapshot_and_its_commit_index_after(tmp_
     with ScriptedMember(tmp_path) as member:
         await member.follow()
         member.commit(b"its write shares the snapshot's group commit")
-        staged = deliver_snapshot(member, 9, term=3)
+        staged = member.deliver_snapshot(9, term=3)
         await member.fsync()
         assert staged.events == [HardState(3, 0, 2), "swap"]
         assert (member.wal.hard_state, member.wal.first_index) == (HardState(3, 0, 9), 10)
@@ -354,10 +327,10 @@ async def test_all_other_work_waits_while_a_snapshot_is_installed(tmp_path: Path
         events: list[object] = []
         replica.on_conf_change.append(lambda: events.append("configuration"))
         replica.on_applied_index.append(lambda: events.append(replica.applied_index))
-        deliver_snapshot(member, 9)
+        member.deliver_snapshot(9)
         member.commit(b"a")
         member.receive(MessageKind.HEARTBEAT)
-        assert deliver_snapshot(member, 20).events == ["discard"]
+        assert member.deliver_snapshot(20).events == ["discard"]
         assert (replica.is_installing_snapshot, replica.is_wal_writing) == (True, True)
         assert (replica.applied_index, member.applied, member.sent) == (1, [], [])
         await member.fsync()
@@ -372,7 +345,7 @@ async def test_snapshot_waits_for_the_entry_that_is_being_applied(tmp_path: Path
         await member.follow()
         member.is_entry_large = True
         member.commit(b"a")
-        staged = deliver_snapshot(member, 9)
+        staged = member.deliver_snapshot(9)
         await member.fsync()
         assert not staged.events
         member.is_entry_large = False
@@ -384,11 +357,11 @@ async def test_snapshot_waits_for_the_entry_that_is_being_applied(tmp_path: Path
 async def test_unneeded_snapshot_is_discarded(tmp_path: Path) -> None:
     with ScriptedMember(tmp_path) as member:
         await member.follow()
-        stale = deliver_snapshot(member, 9, term=1)
-        needed = deliver_snapshot(member, 9)
+        stale = member.deliver_snapshot(9, term=1)
+        needed = member.deliver_snapshot(9)
         await member.fsync()
         member.replica.stop()
-        late = deliver_snapshot(member, 20)
+        late = member.deliver_snapshot(20)
         assert [each.events for each in (stale, needed, late)] == [
             ["discard"],
             [HardState(2, 0, 1), "swap"],
@@ -597,7 +570,7 @@ async def test_any_error_stops_the_replica_and_is_reported_once(
                 member.on_wal_write = fail
                 member.commit(b"a")
             case "swap":
-                deliver_snapshot(member, 9).swap = fail
+                member.deliver_snapshot(9).swap = fail
             case _:
                 member.on_apply = fail
                 member.is_entry_large = source == "large entry"
