@@ -188,14 +188,14 @@ class Proposer:
         `tag`. Internal requests pass `MEMBER_CALLER` or a `ProposalWaiter`. See `EntryRequest` for
         the other arguments.
         """
+        if self._closed_error is not None:
+            return self._reject(caller, tag, self._closed_error())
         waiting = self._queue
         if not waiting:
-            if self._closed_error is not None:
-                return self._reject(caller, tag, self._closed_error())
             self._oldest_arrived_at = self._loop.time()
+            self._idle.clear()
             if not self._flush_scheduled:
                 self._flush_scheduled = True
-                self._idle.clear()
                 self._loop.call_soon(self._scheduled_flush)
         if self._rejection_error is not None:
             return self._reject(caller, tag, self._rejection_error())

@@ -17,7 +17,7 @@ from rusd.node.pending import PendingConfChange, PendingProposals, ProposedBatch
 from rusd.node.proposal import MEMBER_CALLER
 from rusd.node.proposer import ProposalLimits
 from rusd.node.recovery import RecoveredState
-from rusd.node.response_header import ResponseHeaderCache
+from rusd.node.response_header import ResponseHeaderEncoder
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
 from rusd.raft.confchange import ConfChange
 from rusd.raft.history import Epoch
@@ -33,7 +33,7 @@ from tests.support.inprocess_member import ManualClock, ResponseRecorder
 from tests.support.runtime.log.log_files import read_log_events
 from tests.unit.node.test_recovery import INITIAL_MEMBER, MemberDirectory, member, put
 
-HEADERS = ResponseHeaderCache(77, 2, 2)
+HEADERS = ResponseHeaderEncoder(77, 2, 2)
 
 
 class ApplyingMember:

@@ -251,7 +251,6 @@ async def test_earlier_large_batches_delay_a_request_by_one_interval_at_most(
         assert member.take_batches() == [[b"b"]]
 
 
-@pytest.mark.xfail(strict=True, reason="`propose` clears `_idle` only if it schedules a flush")
 async def test_request_that_arrives_while_the_pacing_timer_runs_ends_idleness(
     tmp_path: Path,
 ) -> None:
@@ -527,6 +526,17 @@ async def test_stop_waits_for_pending_requests_until_its_timeout(
         assert member.replica.is_stopped
         await stopping
         assert member.wal.last_index == 2
+
+
+async def test_stopping_proposer_rejects_a_request_behind_queued_ones(tmp_path: Path) -> None:
+    with ProposingMember(tmp_path) as member:
+        member.propose(b"queued")
+        stopping = asyncio.ensure_future(member.proposer.stop(0.5))
+        await asyncio.sleep(0)
+        member.propose(b"late")
+        assert member.responses == {1: errors.STOPPED}
+        await member.timers.advance(0.5)
+        await stopping
 
 
 async def test_waiting_for_idleness_raises_the_failure_of_the_replica(tmp_path: Path) -> None:
