@@ -142,3 +142,18 @@ def test_leader_starts_an_epoch_and_accepts_none_from_a_follower() -> None:
     raw.step(Message(MessageKind.VOTE_REPLY, 1, 2, 2, commit=1, hint=1))
     raw.step(Message(MessageKind.PROPOSE, 1, 2, 2, entries=(epoch_entry(OTHER),)))
     assert raw.ready().entries == (epoch_entry(Epoch(2, b"id", is_root=True)),)
+
+
+def test_position_has_the_last_epoch_and_the_last_root_up_to_its_index() -> None:
+    history = History([INITIAL, OWN, Epoch(3, b"later"), Epoch(4, b"forced", is_root=True)])
+    assert [history.position(index) for index in range(5)] == [
+        Position(0),
+        Position(1, b"initial"),
+        Position(2, b"own", b"own"),
+        Position(3, b"later", b"own"),
+        Position(4, b"forced", b"forced"),
+    ]
+    assert history.compare(1, Position(2, b"other", b"other")) is Relation.UNKNOWN
+    for last_index, epoch in ((3, b"later"), (1, b"initial"), (0, b"")):
+        history.truncate(last_index)
+        assert history.epoch_at(9) == epoch

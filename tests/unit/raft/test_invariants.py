@@ -74,6 +74,11 @@ def test_core_stops_before_writing_an_invalid_entry(
     assert_stops(net[FOLLOWER], reason)
 
 
+def test_core_stops_if_terms_decrease_within_one_write(net: RaftTestNetwork) -> None:
+    net[FOLLOWER].node._core.log.append([Entry(3, 4, b""), Entry(2, 5, b"")])
+    assert_stops(net[FOLLOWER], "decrease")
+
+
 @pytest.mark.parametrize(("match", "next_index"), [(3, 3), (4, 5)])
 def test_leader_stops_on_an_invalid_match_index(
     net: RaftTestNetwork, match: int, next_index: int

@@ -337,3 +337,95 @@ def test_entry_contradicts_the_log_unless_its_term_fits_the_committed_entries(
 ) -> None:
     log = RaftLog(InitialState(Snapshot(3, 3), HardState(6, 0, 4), entries(4, 4, 5)))
     assert [term for term in range(1, 7) if not log.contradicts(index, term, b"")] == possible_terms
+
+
+def test_log_may_start_with_the_applied_entry_but_only_of_the_snapshots_term() -> None:
+    log = RaftLog(InitialState(Snapshot(4, 2), entries=entries(4, 2, 3)))
+    assert (log.first_index, log.term(4), terms(log)) == (5, 2, [3])
+    with pytest.raises(LogError):
+        RaftLog(InitialState(Snapshot(4, 2), entries=entries(4, 1, 3)))
+
+
+def test_nothing_matches_beyond_the_log() -> None:
+    log = log_of(1)
+    assert (log.matches(3, 0), log.has_epoch(3, b""), log.has_epoch(2, b"")) == (False, False, True)
+
+
+def test_conflict_hint_stops_at_the_released_entries() -> None:
+    assert log_of(2, 2, base=7).conflict_hint(9, 0) == (7, 1)
+
+
+def test_bytes_between_excludes_the_first_index_and_includes_the_last() -> None:
+    log = log_of(base=3)
+    log.append([Entry(1, 4 + number, b"x" * 2**number) for number in range(8)])
+    assert log.bytes_between(4, 6) == 2 + 4
+
+
+def with_conf_changes(*indexes: int) -> RaftLog:
+    """Returns a log with entries 4 to 12, of which those at `indexes` are configuration changes."""
+    log = log_of(base=3)
+    for index in range(4, 13):
+        kind = EntryKind.CONF_CHANGE if index in indexes else EntryKind.NORMAL
+        log.append(entries(index, 1, kind=kind))
+    return log
+
+
+@pytest.mark.parametrize("index", range(4, 9))
+def test_conf_change_is_unapplied_from_its_commit_until_it_is_applied(index: int) -> None:
+    log = with_conf_changes(index)
+    log.commit_to(5)
+    log.durable_commit = 5
+    log.take_committed(100)
+    log.applied_to(5)
+    log.commit_to(7)
+    assert log.has_unapplied_conf_change() is (5 < index <= 7)
+    assert log.committed_conf_index == (index if index <= 7 else 0)
+
+
+@pytest.mark.parametrize(
+    ("durable_commit", "last"), [(3, 3), (4, 5), (5, 5), (6, 8), (8, 8), (9, 9)]
+)
+def test_entries_are_applied_up_to_the_first_conf_change_whose_commit_is_not_durable(
+    durable_commit: int, last: int
+) -> None:
+    log = with_conf_changes(4, 6, 9)
+    assert log.commit_to(9)
+    assert not log.commit_to(9)
+    log.durable_commit = durable_commit
+    assert [entry.index for entry in log.take_committed(100)] == list(range(4, last + 1))
+    assert (log.has_entries_to_apply, log.take_committed(100)) == (False, ())
+
+
+def test_only_durable_entries_are_compacted_and_only_compacted_ones_released() -> None:
+    log = log_of(1, 2)
+    log.append(entries(4, 2))
+    log.commit_to(4)
+    log.take_committed(100)
+    for index in (4, 2):  # no index decreases
+        log.applied_to(index)
+        log.compact(index)
+        log.release(index)
+        assert (log.applied, log.compacted, log.released) == (4, 3, 3)
+
+
+def test_truncation_does_not_count_unwritten_entries_as_written() -> None:
+    log = log_of()
+    log.append(entries(2, 1))
+    log.take_unwritten(1)
+    log.append(entries(3, 1, 1))
+    log.merge(entries(4, 2))
+    assert log.persisted == 1
+    assert [log.mark_durable(1), log.mark_durable(1), log.persisted] == [True, False, 2]
+    assert log.take_unwritten(2) == entries(3, 1, 2)
+
+
+def test_snapshot_releases_all_entries_and_is_durable_after_its_own_write() -> None:
+    log = log_of(1, 2)
+    log.append(entries(4, 2))
+    log.take_unwritten(1)
+    log.restore(Snapshot(20, 3))
+    log.mark_durable(1)
+    assert (log.released, log.term(3), log.persisted) == (20, 0, 0)
+    assert (log.take_unwritten(2), log.snapshot) == ((), None)
+    log.mark_durable(2)
+    assert log.persisted == 20

@@ -1,8 +1,12 @@
 """Tests of the leader's per-follower `Progress` and its `Inflights` window."""
 
+from collections.abc import Callable
+
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from rusd.raft.message import Entry
 from rusd.raft.progress import Inflights, Progress, ProgressState
 
 
@@ -155,3 +159,66 @@ def test_follower_that_has_fsynced_nothing_is_probed_from_what_it_received() -> 
     assert (progress.match, progress.next) == (0, 10)
     assert progress.record_rejected(9, 7), "a restart has lost what it had not fsynced"
     assert progress.next == 8
+
+
+@pytest.mark.parametrize(
+    ("change", "state", "next_index", "pending_snapshot"),
+    [
+        (lambda progress: progress.become_probe(), ProgressState.PROBE, 8, 0),
+        (lambda progress: progress.become_replicate(), ProgressState.REPLICATE, 6, 0),
+        (lambda progress: progress.become_snapshot(40), ProgressState.SNAPSHOT, 41, 40),
+    ],
+)
+def test_state_change_forgets_all_that_was_in_flight(
+    change: Callable[[Progress], None], state: ProgressState, next_index: int, pending_snapshot: int
+) -> None:
+    progress = _progress(match=5)
+    progress.received = 6
+    progress.pending_snapshot = 7
+    progress.probe_sent = progress.needs_empty_append = True
+    progress.has_lost_entries = progress.is_opening_snapshot = True
+    progress.inflights.add(9, 1)
+    progress.unapplied.add(9, 1)
+    progress.loaded.append(Entry(1, 10, b""))
+    change(progress)
+    assert progress == Progress(
+        Inflights(3, 100), next_index, 5, state=state, pending_snapshot=pending_snapshot
+    )
+
+
+@pytest.mark.parametrize(
+    ("next_index", "received", "resumes_at"),
+    [(10, 8, None), (10, 9, 10), (10, 12, 13), (1, 0, None), (2, 1, 2)],
+)
+def test_probe_ends_once_the_follower_has_received_the_probed_entry(
+    next_index: int, received: int, resumes_at: int | None
+) -> None:
+    progress = _progress(next_index=next_index)
+    progress.record_received(received)
+    state = ProgressState.REPLICATE if resumes_at else ProgressState.PROBE
+    assert (progress.state, progress.next) == (state, resumes_at or next_index)
+
+
+def test_received_entries_do_not_end_a_snapshot() -> None:
+    progress = _progress()
+    progress.become_snapshot(40)
+    progress.record_received(40)
+    assert progress.state is ProgressState.SNAPSHOT
+
+
+@pytest.mark.parametrize(("match", "next_index"), [(9, 9), (0, 1)])
+def test_member_that_lost_entries_is_probed_from_before_its_old_match(
+    match: int, next_index: int
+) -> None:
+    progress = _progress(match, match + 1)
+    progress.record_rejected(match, hint=0)
+    assert progress.has_lost_entries
+    progress.reset_match()
+    assert progress == _progress(0, next_index)
+
+
+def test_empty_append_takes_no_room_in_the_window() -> None:
+    progress = _progress(match=9)
+    progress.become_replicate()
+    progress.record_sent(0, 0, commit=7)
+    assert (progress.next, len(progress.inflights), progress.sent_commit) == (10, 0, 7)

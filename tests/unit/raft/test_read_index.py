@@ -274,3 +274,15 @@ def test_leader_limits_its_waiting_reads(lost: MessageKind) -> None:
     net.heal()
     net.tick()
     assert len(net[1].reads) == _MAX_WAITING_READS
+
+
+def test_read_index_queue_ignores_late_echoes_and_those_of_future_reads() -> None:
+    queue = ReadIndexQueue()
+    config = ConfState((1, 2, 3))
+    for context in (b"a", b"b", b"c"):
+        queue.add(7, 1, context)
+    assert queue.heartbeat_context() == b"\0\0\0\0\0\0\0\3"
+    for number in (2, 1, 4):
+        queue.record_echo(2, bytes([number]))
+    assert [read.context for read in queue.take_confirmed(config, 1)] == [b"a", b"b"]
+    assert len(queue) == 1

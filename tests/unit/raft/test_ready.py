@@ -2,8 +2,9 @@
 
 import pytest
 
+from rusd.raft.history import Position, Relation
 from rusd.raft.log import LogError
-from rusd.raft.message import MessageKind
+from rusd.raft.message import ConfState, Entry, HardState, MessageKind
 from tests.support.raft.network import ELECTION_TICKS, RaftTestNetwork
 
 
@@ -115,3 +116,32 @@ def test_check_quorum_resets_recent_activity() -> None:
     net.isolate(3)
     net.tick(2 * ELECTION_TICKS)
     assert not net[1].node.progress()[3].recent_active
+
+
+def test_ready_has_the_new_messages_and_omits_an_unchanged_hard_state() -> None:
+    node = RaftTestNetwork().elect(1).node
+    for hard_state in (HardState(2, 1, 2), None):
+        node.propose([b"a"])
+        ready = node.ready()
+        assert (ready.hard_state, len(ready.messages)) == (hard_state, 2)
+
+
+def test_raw_node_describes_its_committed_and_uncommitted_entries() -> None:
+    net = RaftTestNetwork()
+    net.elect(1).propose(b"a")
+    net.settle()
+    node = net[1].node
+    node.propose([b"b", b""])
+    assert node.unapplied_entries() == [Entry(2, 4, b"b"), Entry(2, 5, b"")]
+    assert node.log_end() == (2, 5)
+    positions = [Position(3, b"1.2"), Position(3, b"x"), Position(5, b"1.2"), Position(6, b"1.2")]
+    assert [(node.has_entry(each), node.compare_position(each)) for each in positions] == [
+        (True, Relation.CONTAINS),
+        (False, Relation.CONFLICTS),
+        (True, Relation.UNKNOWN),
+        (False, Relation.UNKNOWN),
+    ]
+
+
+def test_rejected_conf_change_keeps_the_configuration() -> None:
+    assert RaftTestNetwork()[1].node.apply_conf_change(None) == ConfState((1, 2, 3))
