@@ -153,6 +153,8 @@ CLAIMS: dict[str, Any] = {"username": "alice", "revision": 5}
     [
         (CLAIMS, True),  # no expiry, which etcd accepts
         (CLAIMS | {"revision": 5.0}, True),
+        (CLAIMS | {"revision": 0}, True),
+        (CLAIMS | {"revision": 2**63 - 1}, True),
         (CLAIMS | {"aud": "someone", "iss": 7, "sub": 7, "jti": 7}, True),
         (CLAIMS | {"exp": 1}, False),
         (CLAIMS | {"exp": "soon"}, False),
@@ -250,3 +252,23 @@ def test_jwt_public_key_may_be_a_certificate(tmp_path: Path) -> None:
     path.write_bytes(certificate.public_bytes(Encoding.PEM))
     tokens = JwtTokens({"sign-method": "RS256", "pub-key": str(path)})
     assert tokens.resolve(jwt.encode(CLAIMS, key, "RS256")) == ALICE
+
+
+def test_jwt_expires_exactly_after_its_ttl(tmp_path: Path) -> None:
+    clock = OffsetClock()
+    clock.offset_s = 3600 - clock() % 1  # a whole second, which PyJWT's own clock will not reach
+    tokens = hs256(tmp_path, clock, ttl="1s")
+    token = tokens.sign(ALICE)
+    for is_valid in (True, True, False):
+        assert accepts_token(tokens, token) is is_valid
+        clock.offset_s += 0.5
+
+
+@pytest.mark.parametrize("method", ["ES256", "EdDSA"])
+def test_member_with_only_the_public_key_cannot_sign(method: str, tmp_path: Path) -> None:
+    key = private_key(KEY_TYPES[method])
+    public = {"sign-method": method, "pub-key": write_public(tmp_path, key)}
+    signer = JwtTokens(public | {"priv-key": write_private(tmp_path, key)})
+    assert JwtTokens(public).resolve(signer.sign(ALICE)) == ALICE
+    with pytest.raises(VerifyOnlyError):
+        JwtTokens(public).sign(ALICE)

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import signal
+import sys
 from asyncio import Future, ensure_future
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
@@ -43,6 +44,9 @@ async def test_password_matches_its_own_hash(password: str) -> None:
         assert not await hasher.verify("y" + password, hashed, ANN)
         if password:
             assert not await hasher.verify(password[:-1], hashed, ANN)
+        assert await hasher.is_unchanged(password, hashed)
+        assert not await hasher.is_unchanged("y", hashed)
+        assert not await hasher.is_unchanged(password, b"")
         etcds = b"$2a$" + hashed.removeprefix(b"$2b$")
         assert await hasher.verify(password, etcds, ANN)
 
@@ -193,3 +197,44 @@ async def test_killed_bcrypt_worker_is_restarted() -> None:
                     await each
             assert await hasher.verify("x", hashed, ANN)
             await asyncio.sleep(0)
+
+
+async def test_cancelled_logins_do_not_disturb_those_around_them() -> None:
+    """One is being hashed. The other is queued, and would take days."""
+    async with started_hasher() as hasher:
+        await run_one_job_at_a_time(hasher)
+        with suspended_worker(hasher):
+            cancelled = start_logins(hasher, 1) + start_logins(hasher, 1, b"$2b$31$" + b"." * 53)
+            kept = start_logins(hasher, 3)
+            await asyncio.sleep(0)
+            for login in cancelled:
+                login.cancel()
+            await asyncio.wait(cancelled)
+        assert await asyncio.gather(*kept) == [False] * 3
+
+
+async def test_stop_cancels_waiting_callers_and_leaves_no_task() -> None:
+    tasks = asyncio.all_tasks()
+    hasher = PasswordHasher(CHEAP_COST)
+    hasher.stop()  # there is no worker process yet
+    logins = start_logins(hasher, 2)
+    await asyncio.sleep(0)
+    started = asyncio.all_tasks() - tasks
+    hasher.stop()
+    await asyncio.wait(started, timeout=TIMEOUT_S)
+    assert len(started) == len(logins) + 1
+    assert all(task.cancelled() for task in started)
+
+
+async def test_each_login_fails_while_the_worker_cannot_start(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(sys, "executable", "/nowhere/python")
+    hasher = PasswordHasher(CHEAP_COST)
+    for _ in range(2):
+        cancelled, kept = start_logins(hasher, 2)
+        await asyncio.sleep(0)
+        cancelled.cancel()
+        with pytest.raises(FileNotFoundError):
+            await asyncio.wait_for(kept, TIMEOUT_S)
+        assert cancelled.cancelled()

@@ -49,6 +49,12 @@ def test_interval_set_covers_range_iff_it_covers_every_key(
         ([(b"a", b"b"), (b"b", b"c")], b"a", b"c", True),
         ([(b"a", b"b"), (b"b\0", b"c")], b"a", b"c", False),
         ([(b"a", b""), (b"a\0", b"c")], b"a", b"c", True),
+        # A range may lie within another, extend it, or be the last of several.
+        ([(b"a", b"e"), (b"b", b"c")], b"a", b"e", True),
+        ([(b"a", b"c"), (b"b", b"\0")], b"a", b"\0", True),
+        ([(b"a", b"\0"), (b"b", b"c")], b"a", b"\0", True),
+        ([(b"a", b"b"), (b"c", b"e"), (b"d", b"f")], b"c", b"f", True),
+        ([(b"a", b"b"), (b"c", b"e"), (b"d", b"f")], b"b", b"", False),
         # An unbounded permission covers all later keys; only it covers an unbounded range.
         ([(b"b", b"\0")], b"\xff\xff\xff", b"", True),
         ([(b"a", b"\xff\xff")], b"a", b"\0", False),

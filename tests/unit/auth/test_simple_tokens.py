@@ -5,11 +5,12 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from rusd.auth import simple_tokens
-from rusd.auth.errors import InvalidAuthTokenError
+from rusd.auth.errors import AuthFailedError, InvalidAuthTokenError
 from rusd.auth.simple_tokens import (
     SimpleTokens,
     TokenAheadError,
     TokenRecord,
+    login_revision,
     new_secret,
     secret_digest,
 )
@@ -138,3 +139,17 @@ def test_malformed_token_is_rejected(token: str) -> None:
     member = TokenHarness()
     with pytest.raises((InvalidAuthTokenError, TokenAheadError)):
         member.tokens.resolve(token)
+
+
+@pytest.mark.parametrize("revision", [0, 1, 123])
+def test_token_secret_carries_the_auth_revision_of_the_login(revision: int) -> None:
+    assert login_revision(f"{new_secret(revision)}.7") == revision
+
+
+def test_token_record_encoding_is_stable() -> None:
+    assert TokenRecord("a", b"s" * 32, b"p" * 32).encode() == b"s" * 32 + b"p" * 32 + b"a"
+
+
+def test_simple_tokens_cannot_be_signed() -> None:
+    with pytest.raises(AuthFailedError):
+        TokenHarness().tokens.sign(AuthIdentity("alice", 1))

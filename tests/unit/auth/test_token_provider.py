@@ -39,6 +39,7 @@ def test_auth_token_flag_selects_jwt(tmp_path: Path) -> None:
 def test_empty_auth_token_flag_disables_tokens() -> None:
     tokens = parse_auth_token_flag("", 0).create(AuthStore(), lambda: 5)
     assert isinstance(tokens, NoTokens)
+    assert tokens.signs_tokens, "a login needs no log entry to fail"
     with pytest.raises(InvalidAuthTokenError):
         tokens.resolve("x.5")
     with pytest.raises(AuthFailedError):
@@ -51,6 +52,8 @@ def test_empty_auth_token_flag_disables_tokens() -> None:
         "foo",
         "Simple",
         "simple,foo",
+        "simple,foo=a=b",
+        "simple,foo=a,foo=b",
         "jwt",
         "jwt,sign-method=none",
         "jwt,sign-method=PS256,sign-method=RS256",
