@@ -85,6 +85,7 @@ def test_hmac_jwt_verifies_only_with_same_secret(method: str, tmp_path: Path) ->
     secret.write_text("short")  # etcd accepts a short secret
     other.write_text("another")
     with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
         tokens = JwtTokens({"sign-method": method, "priv-key": str(secret)})
         token = tokens.sign(ALICE)
         assert tokens.resolve(token) == ALICE

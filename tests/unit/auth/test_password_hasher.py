@@ -93,6 +93,7 @@ async def run_one_job_at_a_time(hasher: PasswordHasher) -> None:
     """Makes jobs finish in the order of their dispatch, even if a worker thread stalls."""
     while hasher._idle_threads < THREAD_COUNT:
         await asyncio.sleep(0.001)
+    assert hasher._idle_threads == THREAD_COUNT
     hasher._idle_threads = 1
 
 
@@ -209,6 +210,7 @@ async def test_cancelled_logins_do_not_disturb_those_around_them() -> None:
             await asyncio.sleep(0)
             for login in cancelled:
                 login.cancel()
+            hasher._on_reply(b"[1, false]")  # before the cancelled caller has run again
             await asyncio.wait(cancelled)
         assert await asyncio.gather(*kept) == [False] * 3
 

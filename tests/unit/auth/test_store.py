@@ -388,6 +388,12 @@ def test_enabling_auth_needs_root_with_the_root_role_and_writes_stable_rows() ->
     assert store.add_role("r")[0] == (b"auth/role/r", b"\x0a\x01r")
 
 
+def test_deletions_and_disabling_auth_delete_their_rows(store: AuthStore) -> None:
+    assert store.delete_user("alice")[:-1] == [(b"auth/user/alice", None)]
+    assert store.delete_role("letters")[:-1] == [(b"auth/role/letters", None)]
+    assert store.disable()[:-1] == [(b"auth/enabled", None)]
+
+
 @pytest.mark.parametrize(
     ("identity", "key_error", "admin_error"),
     [

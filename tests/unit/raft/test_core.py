@@ -176,6 +176,15 @@ def test_sole_voter_is_elected_once_its_latest_vote_is_durable() -> None:
     assert (*roles, node.role, node.term) == (Role.CANDIDATE, Role.LEADER, 3)
 
 
+def test_sole_voter_that_has_stopped_is_not_elected_by_its_late_fsync() -> None:
+    node = RaftTestNetwork((1,))[1].node
+    node.campaign()
+    ready = node.ready()
+    node.stop(Divergence(1, 2, 1, is_loss=False))
+    node.advance(ready)
+    assert node.role is Role.FOLLOWER
+
+
 def test_election_timer_waits_for_the_voters_own_fsync() -> None:
     member = RaftTestNetwork()[2]
     member.disk_is_slow = True
@@ -222,6 +231,16 @@ def test_member_adopts_a_candidates_commit_index_together_with_its_current_term(
     member.tick(ELECTION_TICKS)
     member.inject(kind, 3, term=term, commit=commit, hint=hint)
     assert (member.node.commit, member.node.term, member.node.leader) == commit_term_leader
+
+
+@pytest.mark.parametrize(("term", "reject", "commit"), [(2, True, 4), (3, False, 3)])
+def test_pre_candidate_adopts_a_commit_index_unless_the_reply_starts_its_election(
+    term: int, reject: bool, commit: int
+) -> None:
+    member = follower()
+    member.tick(TIMEOUT_TICKS)
+    member.inject(MessageKind.PRE_VOTE_REPLY, 3, term=term, reject=reject, commit=4, hint=2)
+    assert (member.node.term, member.node.commit) == (term, commit)
 
 
 def test_leader_takes_no_commit_index_from_a_vote_request() -> None:
@@ -470,11 +489,13 @@ def test_requests_are_forwarded_only_to_a_known_leader() -> None:
     joining.inject(MessageKind.HEARTBEAT, 1, term=2)
     net.drop()
     assert [net[member].node.read_index(b"r") for member in (2, 3, 4)] == [True, False, False]
+    net[2].node.propose([b"d"])
     for member in (net[2], net[3]):
         member.node.transfer_leader(3)
         member.run()
     assert net.drop() == [
         Message(MessageKind.READ_INDEX, 1, 2, 2, context=b"r"),
+        Message(MessageKind.PROPOSE, 1, 2, 2, entries=(Entry(0, 0, b"d"),)),
         Message(MessageKind.TRANSFER_LEADER, 1, 2, context=b"\0\0\0\0\0\0\0\3"),
     ]
 

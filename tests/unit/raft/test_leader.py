@@ -107,6 +107,24 @@ def test_either_reply_of_one_follower_shows_that_a_quorum_is_active(kind: Messag
         assert leader.node.ticks_since_quorum == 0
 
 
+def test_check_quorum_runs_once_per_election_timeout() -> None:
+    leader = RaftTestNetwork().elect(1)
+    leader.tick(2 * ELECTION_TICKS - 1)
+    assert leader.is_leader
+    leader.tick()
+    assert leader.is_follower
+
+
+def test_heartbeat_never_announces_an_uncommitted_entry() -> None:
+    leader = RaftTestNetwork(range(1, 6)).elect(1)
+    leader.propose(b"a")
+    leader.inject(MessageKind.APPEND_REPLY, 3, index=3)
+    leader.tick()
+    assert leader.network.drop(MessageKind.HEARTBEAT, to=3) == [
+        Message(MessageKind.HEARTBEAT, 3, 1, 2, commit=2, epoch=b"1.2")
+    ]
+
+
 # Replies.
 
 
@@ -134,6 +152,14 @@ def test_diverged_follower_gets_no_entries_and_is_reported_until_it_is_removed()
     assert take_appends(leader) == []
     net.settle()
     assert (len(leader.node.divergences_by_member), set(leader.node.progress())) == (0, {1, 2})
+
+
+def test_heartbeat_reply_resumes_replication_to_a_follower_that_had_diverged() -> None:
+    leader = RaftTestNetwork().elect(1)
+    leader.inject(MessageKind.APPEND_REPLY, 3, commit=2, reject=True, context=DIVERGENCE_CONFLICT)
+    leader.inject(MessageKind.HEARTBEAT_REPLY, 3)
+    leader.propose(b"a")
+    assert take_appends(leader) == [(2, 1, b"")]
 
 
 def test_acknowledgement_that_commits_nothing_releases_held_back_entries() -> None:
@@ -282,6 +308,14 @@ def test_acknowledgement_replaces_a_snapshot_only_if_the_next_entry_is_retained(
     leader.inject(MessageKind.APPEND_REPLY, 3, index=index)
     assert len(leader.network.drop(MessageKind.SNAPSHOT)) == 1
     assert leader.node.progress()[3].state is state
+
+
+def test_follower_with_an_empty_log_gets_a_failed_snapshot_again() -> None:
+    leader = new_leader([])
+    leader.inject(MessageKind.APPEND_REPLY, 3, index=1, reject=True)
+    leader.node.report_snapshot(3, ok=False)
+    sent = leader.inject(MessageKind.HEARTBEAT_REPLY, 3)
+    assert [each.kind for each in sent] == [MessageKind.SNAPSHOT]
 
 
 def test_follower_that_needs_just_the_last_released_entry_gets_a_snapshot() -> None:

@@ -429,3 +429,22 @@ def test_snapshot_releases_all_entries_and_is_durable_after_its_own_write() -> N
     assert (log.take_unwritten(2), log.snapshot) == ((), None)
     log.mark_durable(2)
     assert log.persisted == 20
+
+
+def test_conf_change_that_a_snapshot_covers_holds_back_no_entry() -> None:
+    log = with_conf_changes(4)
+    log.commit_to(4)
+    log.restore(Snapshot(20, 1))
+    log.append(entries(21, 1))
+    log.commit_to(21)
+    log.take_unwritten(1)
+    log.mark_durable(1)
+    assert log.take_committed(100) == entries(21, 1)
+
+
+def test_compacted_entry_contradicts_the_log_only_with_a_later_term_than_the_last_one() -> None:
+    log = log_of(1, 2, 3, 4, base=7, commit=11)
+    log.take_committed(100)
+    log.applied_to(11)
+    log.compact(9)
+    assert [log.contradicts(8, term, b"") for term in (2, 3)] == [False, True]

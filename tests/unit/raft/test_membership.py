@@ -138,10 +138,12 @@ def test_forwarded_conf_change_waits_until_the_leader_has_applied_the_previous_o
     net[2].propose_conf_change(add_learner(4))
     net.settle()
     assert leader.node.last_index == last_index
+    leader.auto_apply = True
     leader.apply()
     leader.run()
     net.settle()
     assert net[2].node.conf_state == ConfState((1, 2), (4,))
+    assert leader.node.last_index == last_index + 1
 
 
 def test_forwarded_conf_change_is_dropped_while_another_is_uncommitted() -> None:

@@ -138,9 +138,9 @@ def test_snapshot_that_failed_is_followed_by_a_probe_after_match() -> None:
 def test_acknowledgement_never_moves_backwards() -> None:
     progress = _progress()
     assert progress.record_acknowledged(12)
-    assert not progress.record_acknowledged(11)
-    assert not progress.record_acknowledged(12)
-    assert (progress.match, progress.next) == (12, 13)
+    for index in (11, 12):
+        assert not progress.record_acknowledged(index)
+        assert (progress.match, progress.next) == (12, 13)
 
 
 def test_member_that_lost_entries_is_not_probed_again_immediately() -> None:

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rusd.raft.leader import _MAX_WAITING_READS
-from rusd.raft.message import ConfState, MessageKind
+from rusd.raft.message import ConfState, Message, MessageKind
 from rusd.raft.read_index import ReadIndexQueue
 from tests.support.raft.network import ELECTION_TICKS, RaftTestNetwork, add_learner, remove
 
@@ -286,3 +286,13 @@ def test_read_index_queue_ignores_late_echoes_and_those_of_future_reads() -> Non
         queue.record_echo(2, bytes([number]))
     assert [read.context for read in queue.take_confirmed(config, 1)] == [b"a", b"b"]
     assert len(queue) == 1
+
+
+def test_leader_limits_forwarded_reads_that_wait_for_its_first_commit() -> None:
+    net = RaftTestNetwork()
+    net.should_drop = lambda message: message.kind == MessageKind.APPEND
+    leader = net.elect(1)
+    for _ in range(_MAX_WAITING_READS + 1):
+        leader.node.step(Message(MessageKind.READ_INDEX, 1, 2, 2))
+    sent = leader.inject(MessageKind.APPEND_REPLY, 2, index=2)
+    assert sum(each.kind == MessageKind.READ_INDEX_REPLY for each in sent) == _MAX_WAITING_READS
