@@ -1,5 +1,7 @@
 """Tests of the data directory: the active database, cleanup after a crash, and permissions."""
 
+import errno
+import fcntl
 import os
 import shutil
 from pathlib import Path
@@ -11,11 +13,15 @@ from rusd.runtime.log import Logger
 from rusd.storage import datadir
 from rusd.storage.datadir import (
     current_database,
+    has_database_directory,
+    lock_directory,
     make_directory,
     remove_leftovers,
     restrict_permissions,
     set_current_database,
+    temporary_checkpoint_dir,
 )
+from tests.support.storage.system_calls import failing_with, record_syncs, track_descriptors
 
 
 def test_current_database_is_keyspace_until_another_is_set(tmp_path: Path) -> None:
@@ -26,10 +32,11 @@ def test_current_database_is_keyspace_until_another_is_set(tmp_path: Path) -> No
         assert current_database(tmp_path) == tmp_path / name
 
 
-@pytest.mark.parametrize("name", ["keyspace-gone", "", "../keyspace-a", "wal"])
+@pytest.mark.parametrize("name", ["keyspace-gone", "", "../keyspace-a", "wal", "keyspace/../wal"])
 def test_current_database_rejects_invalid_current_file(tmp_path: Path, name: str) -> None:
     """Starting with an empty database instead would lose acknowledged writes."""
     (tmp_path / "wal").mkdir()
+    (tmp_path / "keyspace").mkdir()
     (tmp_path / "CURRENT").write_text(name)
     with pytest.raises(OSError, match="does not exist"):
         current_database(tmp_path)
@@ -40,7 +47,7 @@ def test_remove_leftovers_keeps_active_database_and_other_files(tmp_path: Path) 
     for name in (*kept, "keyspace-1-a", "checkpoint-b"):
         (tmp_path / name).mkdir()
         (tmp_path / name / "file").write_text("x")
-    remove_leftovers(tmp_path)
+    assert remove_leftovers(tmp_path) == [tmp_path / "keyspace-1-a", tmp_path / "checkpoint-b"]
     assert {path.name for path in tmp_path.iterdir()} == kept
     assert remove_leftovers(tmp_path) == []
     shutil.rmtree(tmp_path / "keyspace")
@@ -60,6 +67,7 @@ def test_make_directory_syncs_each_parent_unless_it_is_read_only(
     monkeypatch.setattr(datadir, "sync_directory", synced.append)
     make_directory(tmp_path / "a" / "b")
     assert synced == ([] if is_read_only else [tmp_path, tmp_path / "a"])
+    assert file_modes(tmp_path) == {"a": 0o700, "b": 0o700}
 
 
 def file_modes(directory: Path) -> dict[str, int]:
@@ -93,3 +101,43 @@ def test_restrict_permissions_makes_member_files_private(
     log.close()
     (line,) = capfd.readouterr().err.splitlines()
     assert f'directory \\"{tmp_path}\\" exist, but the permission is \\"drwxr-xr-x\\"' in line
+
+
+def test_database_is_durable_before_current_names_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "keyspace-a").mkdir()
+    syncs = record_syncs(monkeypatch, tmp_path)
+    descriptors = track_descriptors(monkeypatch, tmp_path)
+    set_current_database(tmp_path / "keyspace-a")
+    assert syncs == ["keyspace-a:", ".: keyspace-a", "CURRENT.next (11)", ".: CURRENT keyspace-a"]
+    assert not descriptors
+
+
+def test_empty_keyspace_directory_is_no_database(tmp_path: Path) -> None:
+    (tmp_path / "keyspace-a").mkdir()
+    assert not has_database_directory(tmp_path)
+    (tmp_path / "keyspace-a" / "file").touch()
+    assert has_database_directory(tmp_path)
+
+
+def test_temporary_checkpoint_is_deleted_if_it_was_created(tmp_path: Path) -> None:
+    with temporary_checkpoint_dir(tmp_path) as used, temporary_checkpoint_dir(tmp_path) as unused:
+        (used / "file").mkdir(parents=True)
+        assert not unused.exists()
+    assert not os.listdir(tmp_path)
+
+
+def test_failed_lock_names_its_cause_and_leaks_no_descriptor(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    descriptors = track_descriptors(monkeypatch, tmp_path)
+    lock = lock_directory(tmp_path / "new")
+    assert not os.get_inheritable(lock)
+    with pytest.raises(OSError, match="another process uses"):
+        lock_directory(tmp_path / "new")
+    os.close(lock)
+    monkeypatch.setattr(fcntl, "flock", failing_with(errno.ENOLCK))
+    with pytest.raises(OSError, match=f"cannot lock .*: {os.strerror(errno.ENOLCK)}"):
+        lock_directory(tmp_path / "new")
+    assert not descriptors

@@ -2,29 +2,46 @@
 
 import errno
 import os
+import re
 import shutil
 import subprocess
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, closing
 from pathlib import Path
+from random import Random
 
 import pytest
+from rocksdict import Options, Rdict
 
-from rusd.mvcc.store.backend import HISTORY_TABLE, LATEST_TABLE, Backend, new_batch, scan
+from rusd.mvcc.store.backend import (
+    EVENTS_TABLE,
+    HISTORY_TABLE,
+    LATEST_TABLE,
+    Backend,
+    new_batch,
+    scan,
+)
 from rusd.mvcc.store.errors import BackendIOError
+from rusd.runtime.fd_limit import max_database_files
 from rusd.storage.engine import (
+    SMALL_DATABASE_BYTES,
     Engine,
+    SstWriter,
     destroy_database,
+    has_database,
     open_read_only,
     open_state_table,
     prune_checkpoint,
 )
+from rusd.storage.errors import IncompleteDatabaseError
+from rusd.storage.manifest import live_files
 from tests.support.files import copy_consistently
 from tests.support.members import wait_for
 from tests.support.storage.corruption import failing_reads
+from tests.support.storage.system_calls import record_syncs
 
 BATCH_ROWS = 100
 VALUE = b"v" * 20_000
@@ -182,6 +199,7 @@ def test_swap_database_lets_in_flight_reads_finish(tmp_path: Path) -> None:
     assert len([first, *reading]) == BATCH_ROWS
     del reading
     assert destroy_database(old)
+    assert (has_database(old), has_database(new)) == (False, True)
     assert stored_batches(engine.tables) == (2, [2, 2, 2])
     assert not destroy_database(new), "it is open"
     engine.close()
@@ -467,3 +485,193 @@ def test_tombstones_in_scanned_tables_go_without_defragmentation(engine: Engine,
         return tables.by_name()[name].property_int_value("rocksdb.live-sst-files-size")
 
     wait_for(lambda: file_bytes() == 0, 30, "the removal of the rows and their tombstones")
+
+
+def option_values(engine: Engine, name: str) -> list[str]:
+    """Returns an option's values from RocksDB's OPTIONS file, sorted and without duplicates."""
+    text = max(engine.path.glob("OPTIONS-*")).read_text()
+    return sorted(set(re.findall(rf"^ *{name}=(.*)$", text, re.M)))
+
+
+def ingest(engine: Engine, table: str, rows: list[tuple[bytes, bytes | None]]) -> None:
+    path = engine.path.with_name("ingested.sst")
+    writer = SstWriter(path)
+    writer.write(rows)
+    writer.finish()
+    engine.ingest(table, path)
+    assert not path.exists()
+
+
+def put_random(engine: Engine, table: str, size: int) -> None:
+    """Writes the rows `a` and `z`, with `size` bytes in all that cannot be compressed."""
+    for key in (b"a", b"z"):
+        value = Random(key).randbytes(size // 2)
+        engine.tables.by_name()[table].put(key, value, engine.tables.no_wal_options)
+
+
+def test_new_database_is_private_atomic_salvageable_and_bounded(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    syncs = record_syncs(monkeypatch, tmp_path)
+    expected = {
+        "atomic_flush": "true",
+        "format_version": "5",
+        "checksum": "kXXH3",
+        "compression": "kLZ4Compression",
+        "index_type": "kBinarySearch",
+        "cache_index_and_filter_blocks": "true",
+        "max_open_files": str(max_database_files()),
+    }
+    with closing(Engine(tmp_path)) as engine:
+        assert syncs[-1] == ".: keyspace"
+        assert engine.path.stat().st_mode & 0o777 == 0o700
+        for name, value in expected.items():
+            assert option_values(engine, name) == [value], name
+        for name in ("max_manifest_file_size", "max_log_file_size"):
+            assert 0 < int(*option_values(engine, name)) <= 16 << 20, name
+        assert int(*option_values(engine, "keep_log_file_num")) < 10
+
+
+def test_close_flushes_and_releases_the_database(tmp_path: Path) -> None:
+    engine = Engine(tmp_path)
+    put_random(engine, EVENTS_TABLE, 10)
+    engine.close()
+    assert [file.table for file in live_files(engine.path)] == [EVENTS_TABLE]
+    with pytest.raises(BackendIOError):
+        scan(engine.tables.events, b"", None)
+    with open_state_table(engine.path) as state:
+        pass
+    with pytest.raises(BackendIOError):
+        scan(state, b"", None)
+
+
+def test_only_missing_column_families_make_a_database_incomplete(tmp_path: Path) -> None:
+    with pytest.raises(BackendIOError), open_read_only(tmp_path):
+        pass
+    Rdict(str(tmp_path), Options(raw_mode=True)).close()
+    with pytest.raises(IncompleteDatabaseError), open_read_only(tmp_path):
+        pass
+
+
+def test_ingested_file_overwrites_and_deletes_rows(engine: Engine, tmp_path: Path) -> None:
+    ingest(engine, LATEST_TABLE, [(b"a", b"old"), (b"b", b"old"), (b"c", b"old")])
+    ingest(engine, LATEST_TABLE, [(b"a", b""), (b"b", None)])
+    assert list(scan(engine.tables.latest, b"", None)) == [(b"a", b""), (b"c", b"old")]
+    with pytest.raises(BackendIOError, match="cannot be ingested"):
+        engine.ingest(LATEST_TABLE, tmp_path / "missing")
+    with pytest.raises(BackendIOError, match="cannot be written"):
+        SstWriter(tmp_path / "missing" / "file")
+    with pytest.raises(BackendIOError, match="cannot be written"):
+        SstWriter(tmp_path / "file").write([(b"b", b""), (b"a", b"")])
+
+
+def test_only_long_runs_of_small_files_are_merged(engine: Engine) -> None:
+    large = Random(0).randbytes(300_000)
+    for number, value in enumerate([b""] * 8 + [large] * 8 + [b""] * 2):
+        ingest(engine, EVENTS_TABLE, [(b"%02d" % number, value)])
+    ingest(engine, LATEST_TABLE, [(b"03", large)])  # another table's file does not end a run
+    before = live_files(engine.path)
+    engine.merge_small_files()
+    *kept, merged = live_files(engine.path)
+    assert kept == before[8:]
+    assert (merged.first_key, merged.last_key) == (b"00", b"07")
+
+
+def test_quota_counts_the_events_and_optionally_the_state(tmp_path: Path) -> None:
+    def sizes() -> list[int]:
+        measures = (engine.size, engine.live_size, engine.size_in_use, engine.disk_size)
+        return [round(measure() / 100_000) for measure in measures]
+
+    with closing(Engine(tmp_path, is_small=True)) as engine:
+        for shift, table in enumerate(("state", EVENTS_TABLE, LATEST_TABLE, HISTORY_TABLE)):
+            put_random(engine, table, 100_000 << shift)
+        assert sizes() == [3, 3, 3, 15]
+        engine.compact()
+        assert sizes() == [3, 3, 3, 15]
+        engine.counts_state_table = False
+        assert sizes() == [2, 2, 2, 15]
+        (size,) = (file.size for file in live_files(engine.path) if file.table == EVENTS_TABLE)
+        memtable = engine.tables.events.property_int_value("rocksdb.cur-size-all-mem-tables") or 0
+        assert engine.size() == size - size // 128 + memtable, "indexes and filters do not count"
+
+
+def test_size_in_use_excludes_overwritten_rows_and_never_exceeds_the_size(engine: Engine) -> None:
+    put_random(engine, EVENTS_TABLE, 600_000)
+    engine.flush()
+    assert engine.size_in_use() == engine.size()
+    engine.compact()
+    put_random(engine, EVENTS_TABLE, 100_000)
+    engine.flush()
+    assert engine.size_in_use() < engine.size() - 90_000
+
+
+def test_state_table_compaction_drops_deleted_rows(engine: Engine) -> None:
+    put_random(engine, "state", 100_000)
+    engine.flush()
+    for key in (b"a", b"z"):
+        engine.tables.state.delete(key, engine.tables.no_wal_options)
+    engine.compact_state_table()
+    assert live_files(engine.path) == []
+
+
+def test_cancellation_stops_defragmentation(engine: Engine) -> None:
+    for _ in range(2):
+        put_random(engine, EVENTS_TABLE, 10)
+        engine.flush()
+    before = live_files(engine.path)
+    engine.cancel_background_work()
+    engine.compact()
+    assert live_files(engine.path) == before
+
+
+def test_defragmentation_stops_delaying_rewrites_only_once_the_database_is_large(
+    engine: Engine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The delay belongs to the database, so one from a snapshot has it again."""
+    name = "bottommost_file_compaction_delay"
+    engine.compact()
+    assert option_values(engine, name) == ["0", "86400"]
+    monkeypatch.setattr(engine, "disk_size", lambda: SMALL_DATABASE_BYTES + 1)
+    with closing(Engine(tmp_path / "other")) as other:
+        for _ in range(2):
+            engine.compact()
+            assert option_values(engine, name) == ["0"]
+            engine.swap_database(other)
+
+
+def test_flush_fails_after_a_background_error(engine: Engine) -> None:
+    """RocksDB then flushes nothing, and the caller must keep its WAL."""
+    for _ in range(2):
+        put_random(engine, EVENTS_TABLE, 10)
+        engine.flush()
+    put_random(engine, LATEST_TABLE, 10)
+    with failing_reads(engine.path):
+        engine.tables.events.compact_range(None, None)
+    for _ in range(2):
+        with pytest.raises(OSError, match="could not be flushed"):
+            engine.flush()
+
+
+def test_checkpoint_links_the_files_of_a_concurrent_compaction(
+    engine: Engine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    real_link = os.link
+    copy = tmp_path / "copy"
+
+    def link_then_compact(source: Path, target: Path) -> None:
+        real_link(source, target)
+        monkeypatch.setattr(os, "link", real_link)
+        engine.compact()
+
+    for size in (10, 20):
+        put_random(engine, EVENTS_TABLE, size)
+        engine.flush()
+    monkeypatch.setattr(os, "link", link_then_compact)
+    engine.checkpoint(copy)
+    assert copy.stat().st_mode & 0o777 == 0o700
+    assert len(list(copy.glob("*.sst"))) > 1
+    with open_state_table(copy) as state:
+        prune_checkpoint(copy, state)
+    (file,) = live_files(engine.path)
+    assert (live_files(copy), list(copy.glob("*.sst"))) == ([file], [copy / file.name])
+    assert (copy / file.name).samefile(engine.path / file.name)

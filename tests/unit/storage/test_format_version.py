@@ -1,7 +1,9 @@
 """Tests of the format version: newer versions open older data, and older ones reject newer data."""
 
+import errno
 import json
 import lzma
+import os
 from contextlib import closing, nullcontext
 from pathlib import Path
 
@@ -14,6 +16,7 @@ from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.storage.format_version import (
     EtcdDataError,
     ensure_format,
+    has_rusd_data,
     reject_overlooked_etcd_data,
     upgrade_format,
 )
@@ -25,6 +28,7 @@ from tests.support.compat.backup_versions import (
 )
 from tests.support.files import extract_fixture
 from tests.support.members import Member, rusd_command
+from tests.support.storage.system_calls import failing_with
 
 _DATA = Path(__file__).with_name("data")
 """Data directories of development versions, and a snapshot that one of them saved."""
@@ -102,6 +106,7 @@ def test_format_file_beside_a_replaced_member_directory_is_ignored(tmp_path: Pat
         (["other/member/snap/db", "other/member/FORMAT"], None),
         (["other/member/snap/db", "own/member/FORMAT"], None),
         (["other/notes"], None),
+        (["a/notes", "other/member/snap/db"], "would start empty"),
     ],
     ids=str,
 )
@@ -151,3 +156,41 @@ def test_data_of_an_unsupported_format_is_moved_by_snapshot(tmp_path: Path) -> N
     with closing(Member(rusd_command(), tmp_path / "m1", name="m1")) as member:
         restore_backup(rusd_command(), backup, member)
         check_restored(start_without_health_check(member), content)
+
+
+def test_upgrade_writes_the_format_only_if_it_is_higher(tmp_path: Path) -> None:
+    file = tmp_path / "member" / "FORMAT"
+    upgrade_format(tmp_path, 1)
+    assert file.read_text().startswith("format 5\n")
+    file.write_text("format 6\n")
+    upgrade_format(tmp_path, 2)
+    with pytest.raises(OSError, match=r"format 6, made by a newer rusd; .* up to format 5"):
+        ensure_format(tmp_path, 1)
+
+
+@pytest.mark.parametrize("has_format", [False, True])
+def test_data_of_rusd_has_a_database_and_a_format(tmp_path: Path, has_format: bool) -> None:
+    if has_format:
+        ensure_format(tmp_path)
+    assert not has_rusd_data(tmp_path)
+    (tmp_path / "member" / "keyspace" / "file").mkdir(parents=True)
+    assert has_rusd_data(tmp_path) is has_format
+    with nullcontext() if has_format else pytest.raises(OSError, match="unsupported format"):
+        ensure_format(tmp_path)
+
+
+def test_only_an_unreadable_directory_named_data_is_presumed_to_be_of_etcd(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    own = tmp_path / "own"
+    reject_overlooked_etcd_data(own, tmp_path / "no volume")
+    real_listdir = os.listdir
+    denied = failing_with(errno.EACCES)
+    monkeypatch.setattr(
+        os, "listdir", lambda path: denied() if Path(path).name == "wal" else real_listdir(path)
+    )
+    (tmp_path / "backups").mkdir()
+    reject_overlooked_etcd_data(own, tmp_path)
+    (tmp_path / "data").mkdir()
+    with pytest.raises(EtcdDataError, match=r"/data is the data .* may not read it"):
+        reject_overlooked_etcd_data(own, tmp_path)

@@ -1,12 +1,15 @@
 """Tests of paced deletion: a file is truncated in steps, and only after its last link is gone."""
 
+import errno
 import os
+from itertools import count
 from pathlib import Path
 
 import pytest
 
 from rusd.storage import paced_delete
 from rusd.storage.paced_delete import release_table_files, remove_in_steps
+from tests.support.storage.system_calls import failing_with, record_syncs, track_descriptors
 
 MIB = 1 << 20
 
@@ -54,6 +57,38 @@ def test_checkpoint_release_pauses_only_for_files_that_it_frees(
             (tmp_path / path.name).hardlink_to(path)
     seen: list[int] = []
     monkeypatch.setattr(paced_delete, "sleep", lambda _: seen.append(len([*checkpoint.iterdir()])))
+    syncs = record_syncs(monkeypatch, checkpoint)
     release_table_files(checkpoint)
-    assert seen == remaining_at_pauses
+    assert seen == [each.count(".sst") for each in syncs] == remaining_at_pauses
     assert not any(checkpoint.iterdir())
+
+
+def test_unlink_is_durable_before_a_truncation_which_may_fail(
+    file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    syncs = record_syncs(monkeypatch, file.parent)
+    descriptors = track_descriptors(monkeypatch, file.parent)
+    monkeypatch.setattr(os, "ftruncate", failing_with(errno.ENOSPC))
+    steps: list[list[str]] = []
+
+    def is_urgent() -> bool:
+        steps.append(syncs.copy())
+        return False
+
+    remove_in_steps(file, is_urgent)
+    assert steps == [[".:"]]
+    assert not descriptors
+
+
+@pytest.mark.parametrize(("step_s", "pause_s"), [(2**-10, 2**-10), (60, 0.01)])
+def test_pause_lasts_as_long_as_its_step_unless_the_disk_stalled(
+    file: Path, monkeypatch: pytest.MonkeyPatch, step_s: float, pause_s: float
+) -> None:
+    pauses: list[float] = []
+    monkeypatch.setattr(paced_delete, "monotonic", count(100, step_s).__next__)
+    monkeypatch.setattr(paced_delete, "sleep", pauses.append)
+    remove_in_steps(file, lambda: False)
+    (table := file.with_suffix(".sst")).touch()
+    os.truncate(table, 16 * MIB)
+    release_table_files(file.parent)
+    assert pauses == [pause_s] * 4

@@ -36,3 +36,9 @@ def test_worker_reads_only_a_large_database(tmp_path: Path) -> None:
     with closing(worker):
         assert worker.failure.result(60) == ""
     assert mebibytes_read() - before >= 32
+
+
+def test_no_worker_starts_on_other_systems(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "platform", "darwin")
+        assert warm_page_cache(tmp_path, 0, 1) is None

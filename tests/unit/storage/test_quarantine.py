@@ -5,12 +5,22 @@ from pathlib import Path
 
 import pytest
 
+from rusd.raft.message import Divergence
+from rusd.storage.datadir import current_database
 from rusd.storage.quarantine import (
     blocking_quarantine_dir,
+    clear_corruption_mark,
+    clear_divergence,
     finish_interrupted_quarantine,
+    has_quarantined_data,
+    mark_corrupt,
     move_to_quarantine,
+    read_corruption_mark,
     read_divergence,
+    separate_wal_segments,
+    write_divergence,
 )
+from tests.support.storage.system_calls import record_syncs
 
 OLD_QUARANTINE_DIRS = ("aside-20200101T000000Z", "aside-20210101T000000Z", "aside-20220101T000000Z")
 
@@ -99,3 +109,48 @@ def test_corrupt_divergence_record_does_not_count_as_absent(tmp_path: Path, text
     (tmp_path / "member" / "DIVERGED").write_text(text)
     with pytest.raises(OSError, match="is corrupt"):
         read_divergence(tmp_path)
+
+
+def test_marks_last_until_they_are_cleared(tmp_path: Path) -> None:
+    (tmp_path / "member").mkdir()
+    divergence = Divergence(member=1, leader=2, index=3, is_loss=True)
+    write_divergence(tmp_path, divergence)
+    mark_corrupt(tmp_path, "reason")
+    assert (read_divergence(tmp_path), read_corruption_mark(tmp_path)) == (divergence, "reason")
+    for _ in range(2):
+        clear_divergence(tmp_path)
+        clear_corruption_mark(tmp_path)
+        assert (read_divergence(tmp_path), read_corruption_mark(tmp_path)) == (None, None)
+
+
+def test_corruption_blocks_another_quarantine_for_a_day(tmp_path: Path) -> None:
+    (tmp_path / "member").mkdir()
+    Path("1-1.log").touch()  # the working directory is no WAL directory
+    assert (separate_wal_segments(""), has_quarantined_data(tmp_path)) == ([], False)
+    quarantine_dir = move_to_quarantine(tmp_path, "", 1_000_000)
+    assert has_quarantined_data(tmp_path)
+    assert list(Path().iterdir()) == [Path("1-1.log")]
+    assert quarantine_dir.stat().st_mode & 0o777 == 0o700
+    assert current_database(tmp_path / "member").name == f"keyspace-{quarantine_dir.name}"
+    assert blocking_quarantine_dir(tmp_path, 1_086_399) == quarantine_dir
+    assert blocking_quarantine_dir(tmp_path, 1_086_400) is None
+
+
+def test_quarantine_durably_moves_the_database_then_the_wal_then_its_id(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("data/member", "wal/1-1.log", "wal/IDENTITY", "wal/WAL-ID"):
+        (tmp_path / name).mkdir(parents=True)
+    syncs = record_syncs(monkeypatch, tmp_path)
+    name = move_to_quarantine(tmp_path / "data", str(tmp_path / "wal"), 0).name
+    assert [each.replace(name, "aside") for each in syncs[:9]] == [
+        "data/aside: member",
+        "data: aside",
+        "wal: 1-1.log IDENTITY WAL-ID aside",
+        "wal/aside: 1-1.log",
+        "wal: IDENTITY WAL-ID aside",
+        "wal/aside: 1-1.log IDENTITY",
+        "wal: WAL-ID aside",
+        "wal/aside: 1-1.log IDENTITY WAL-ID",
+        "wal: aside",
+    ]

@@ -1,17 +1,21 @@
 """A restore works on any empty volume, and a killed one never looks complete."""
 
+import fcntl
 import os
 import shutil
+from contextvars import copy_context
 from pathlib import Path
 
 import pytest
 
 from rusd.raft.message import Entry
+from rusd.runtime.ownership import RESTORES_FOR_OWNER
 from rusd.storage.restore_staging import RestoreError, is_unused_volume, staged_restore
 from rusd.storage.wal import Wal
 from tests.support.backup.files import put_record, restore_snapshot, write_snapshot
 from tests.support.inprocess_member import running
 from tests.support.limits import SMALL_WAL
+from tests.support.storage.system_calls import record_syncs, track_descriptors
 
 
 @pytest.fixture
@@ -93,3 +97,81 @@ def test_restore_leaves_a_running_restore_alone(tmp_path: Path, backup: Path) ->
         with pytest.raises(OSError, match="another process uses"):
             restore_snapshot(backup, tmp_path / "data")
     assert os.listdir(tmp_path / "data") == ["member"]
+
+
+def tree(root: Path) -> list[str]:
+    return sorted(str(path.relative_to(root)) for path in root.rglob("*"))
+
+
+def restore_files(data_dir: Path, wal: str = "", error: Exception | None = None) -> None:
+    """Restores an empty database and WAL, or raises `error` just before the commit."""
+    with staged_restore(data_dir, wal) as staged:
+        (staged.directory / "member").mkdir()
+        staged.wal_dir.mkdir(parents=True, exist_ok=True)
+        (staged.wal_dir / "1-1.log").touch()
+        if error:
+            raise error
+
+
+def test_restore_discards_the_files_of_a_killed_one_and_commits_durably(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "restore.part" / "member" / "old").mkdir(parents=True)
+    (tmp_path / "restore.part" / "file").touch()
+    syncs = record_syncs(monkeypatch, tmp_path)
+    descriptors = track_descriptors(monkeypatch, tmp_path)
+    restore_files(tmp_path)
+    assert tree(tmp_path) == ["member", "member/wal", "member/wal/1-1.log"]
+    assert syncs == [".: restore.part", ".: member restore.part"]
+    assert not descriptors
+
+
+@pytest.mark.parametrize("existing", [[], ["data"], ["wal"]])
+def test_failed_restore_deletes_only_what_it_created(tmp_path: Path, existing: list[str]) -> None:
+    for name in existing:
+        (tmp_path / name).mkdir()
+    with pytest.raises(InterruptedError):
+        restore_files(tmp_path / "data", str(tmp_path / "wal"), InterruptedError())
+    assert tree(tmp_path) == existing
+
+
+@pytest.mark.parametrize("file", ["data", "data/notes"])
+def test_restore_rejects_a_data_directory_that_is_not_empty(tmp_path: Path, file: str) -> None:
+    (tmp_path / file).parent.mkdir(exist_ok=True)
+    (tmp_path / file).touch()
+    with pytest.raises(RestoreError, match=r"data-dir .* not empty"):
+        restore_files(tmp_path / "data")
+
+
+def test_restore_rejects_data_that_appears_before_it_has_the_lock(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(fcntl, "flock", lambda *_: (tmp_path / "member").mkdir())
+    with pytest.raises(RestoreError, match=r"data-dir .* not empty"):
+        restore_files(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("is_for_owner", "existing", "transferred"),
+    [
+        (False, [], ""),
+        (True, [], "a a/data a/data/member b b/wal b/wal/1-1.log"),
+        (True, ["a/data", "b/wal"], "a/data/member b/wal b/wal/1-1.log"),
+    ],
+)
+def test_restore_for_the_owner_transfers_all_that_it_creates(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    is_for_owner: bool,
+    existing: list[str],
+    transferred: str,
+) -> None:
+    for name in existing:
+        (tmp_path / name).mkdir(parents=True)
+    inodes: set[int] = set()
+    monkeypatch.setattr(os, "chown", lambda path, *_, **at: inodes.add(os.stat(path, **at).st_ino))
+    context = copy_context()
+    context.run(RESTORES_FOR_OWNER.set, is_for_owner)
+    context.run(restore_files, tmp_path / "a" / "data", str(tmp_path / "b" / "wal"))
+    names = [name for name in tree(tmp_path) if (tmp_path / name).stat().st_ino in inodes]
+    assert names == transferred.split()

@@ -128,3 +128,18 @@ def test_backup_of_corrupt_data_fails_or_is_unchanged(checkpoint: Path) -> None:
             result = backup()
         assert result == expected, (path, offset)
         flip_bit(path, offset, 4)
+
+
+def test_verification_checks_and_reports_each_block_and_file(checkpoint: Path) -> None:
+    paths = [checkpoint / file.name for file in live_files(checkpoint)]
+    verified: list[Path] = []
+    paced_files: set[int] = set()
+    verify_database(checkpoint, lambda: paced_files.add(len(verified)), verified.append)
+    assert (verified, paced_files) == (paths, set(range(len(paths))))
+    with open_sst(paths[0]) as table:
+        handles = [*table.meta_blocks().values(), *(each for _, each in table.data_blocks())]
+    for handle in handles:
+        flip_bit(paths[0], handle.offset)
+        with pytest.raises(CorruptBackendError, match=f"offset {handle.offset}$"):
+            verify_database(checkpoint)
+        flip_bit(paths[0], handle.offset)

@@ -1,11 +1,14 @@
 """Tests of the WAL: synced entries survive, torn tails are dropped, and corruption is reported."""
 
+import errno
 import os
 import random
 import shutil
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
+from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -18,11 +21,23 @@ from rusd.raft.message import Entry, HardState
 from rusd.runtime import syscalls
 from rusd.storage import wal as wal_module
 from rusd.storage.errors import CorruptWalError, WalDiskFullError
-from rusd.storage.wal import ReadableWal, SnapshotRecord, Wal, WalLimits
+from rusd.storage.wal import (
+    ReadableWal,
+    SnapshotRecord,
+    TornTail,
+    Wal,
+    WalLimits,
+    is_unused,
+    read_intact_frames,
+    read_past_corruption,
+)
 from tests.support.members import wait_for
 from tests.support.storage.corruption import flip_bit
+from tests.support.storage.system_calls import failing_with, record_syncs, track_descriptors
 
 SECTOR_BYTES = 512
+FIRST_FRAME_BYTES = 45
+ENTRY_FRAME_OVERHEAD_BYTES = 37
 
 
 open_wal = partial(Wal, limits=WalLimits(segment_bytes=4096))
@@ -587,3 +602,387 @@ def test_wal_buffers_again_after_an_automatic_sync(
     log.write([Entry(1, 2, b"small")])
     assert log.last_index == 1
     log.close()
+
+
+def entry_of_size(index: int, frame_bytes: int, term: int = 1) -> Entry:
+    """Returns an entry that alone makes a frame of this size."""
+    return Entry(term, index, b"x" * (frame_bytes - ENTRY_FRAME_OVERHEAD_BYTES))
+
+
+def segment_sizes(directory: Path) -> list[tuple[int, int]]:
+    """Returns the first index and the file size of each segment."""
+    return [(int(path.stem[17:]), path.stat().st_size) for path in segment_files(directory)]
+
+
+def overwrite(path: Path, offset: int, data: bytes) -> None:
+    with path.open("r+b") as file:
+        file.seek(offset)
+        file.write(data)
+
+
+def test_wal_format_is_stable(tmp_path: Path) -> None:
+    with closing(open_wal(tmp_path)) as log:
+        log.reset(6, 2)
+        log.write([Entry(2, 7, b"a"), Entry(2, 8, b"b", 1)], HardState(2, 9, 7))
+        log.record_snapshot(10, 3)
+    (path,) = segment_files(tmp_path)
+    assert path.name == "0000000000000002-00000000000000000007.log"
+    assert path.stat().st_mode & 0o777 == 0o600
+    assert path.read_bytes() == bytes.fromhex(
+        "52574c31 68551d8e 32000000 36ef667b"
+        "02 18000000 0000000000000000 0000000000000000 0000000000000000"
+        "05 10000000 0600000000000000 0200000000000000"
+        "52574c31 89c4dbec 5f000000 e8c02ab2"
+        "01 11000000 0200000000000000 0700000000000000 61"
+        "03 12000000 01 0200000000000000 0800000000000000 62"
+        "02 18000000 0200000000000000 0900000000000000 0700000000000000"
+        "04 10000000 0a00000000000000 0300000000000000"
+    ).ljust(4096, b"\0")
+
+
+def test_wal_reports_its_range_and_its_writes(tmp_path: Path) -> None:
+    for _ in range(2):
+        with closing(open_wal(tmp_path)) as log:
+            log.append([], HardState(1))
+            assert (log.first_index, log.last_index, log.snapshot) == (0, 0, SnapshotRecord(0, 0))
+            assert segment_sizes(tmp_path) == [(1, 4096)]
+    with closing(open_wal(tmp_path, now=count(100, 0.25).__next__)) as log:
+        entries = [entry_of_size(index, 100) for index in (1, 2)]
+        for entry in entries:
+            log.append([entry])
+            assert (log.first_index, log.last_index) == (1, entry.index)
+        assert [read_entries(log, after) for after in range(3)] == [entries, entries[1:], []]
+        assert (log.bytes_written, log.fsync_seconds.total) == (200, 0.5)
+    assert segment_files(tmp_path)[0].stem == f"{1:016}-{1:020}"
+
+
+def test_segment_rolls_when_it_is_full_or_a_lower_index_is_written(tmp_path: Path) -> None:
+    with closing(open_wal(tmp_path)) as log:
+        log.append([entry_of_size(1, 100)])
+        log.append([entry_of_size(2, 4096 - 100 - FIRST_FRAME_BYTES)])
+        assert segment_sizes(tmp_path) == [(1, 4096)]
+        log.append([], HardState(2))
+        log.append([entry_of_size(3, 100, term=2)])
+        log.append([entry_of_size(3, 100, term=3)])
+        assert segment_sizes(tmp_path) == [(1, 4096), (3, 4096)]
+        log.append([entry_of_size(2, 100, term=4)])
+        assert segment_sizes(tmp_path) == [(1, 4096), (3, 290), (2, 4096)]
+    with closing(open_wal(tmp_path)) as reopened:
+        for each in (log, reopened):
+            assert read_entries(each) == [entry_of_size(1, 100), entry_of_size(2, 100, term=4)]
+
+
+def test_segment_is_durable_before_it_is_named_or_appended_to(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    syncs = record_syncs(monkeypatch, tmp_path)
+    descriptors = track_descriptors(monkeypatch, tmp_path)
+    open_wal(tmp_path).close()
+    name = segment_files(tmp_path)[0].name
+    log = open_wal(tmp_path)
+    assert syncs == ["next (4096)", f".: {name}", f".: {name}", f"{name} (4096)"]
+    log.append([entry_of_size(1, 5000)])
+    log.reset(2, 1)
+    log.close()
+    log.close()
+    assert not descriptors
+
+
+def test_stale_temporary_segment_contributes_no_frames(tmp_path: Path) -> None:
+    write_wal([Entry(1, 1, b"stale")], directory=tmp_path)
+    segment_files(tmp_path)[0].rename(tmp_path / "next")
+    open_wal(tmp_path).close()
+    assert is_unused(tmp_path)
+
+
+@pytest.mark.parametrize(("index", "first_index"), [(1, 1), (2, 2), (3, 2), (4, 4), (99, 5)])
+@pytest.mark.parametrize("is_reopened", [False, True])
+def test_drop_before_keeps_the_segment_that_has_the_index(
+    tmp_path: Path, index: int, first_index: int, is_reopened: bool
+) -> None:
+    entries = [entry_of_size(*each) for each in enumerate((3000, 2000, 1000, 3000, 3000), 1)]
+    log = open_wal(tmp_path, syscalls.write)
+    for entry in entries:
+        log.append([entry])
+    if is_reopened:
+        log.close()
+        log = open_wal(tmp_path)
+    log.drop_before(index)
+    log.close()
+    assert (log.first_index, read_entries(log)) == (first_index, entries[first_index - 1 :])
+    assert segment_sizes(tmp_path)[0][0] == first_index
+
+
+@pytest.mark.parametrize("is_closed", [False, True])
+def test_failed_deletion_is_reported_once_and_leaves_no_gap(
+    tmp_path: Path, is_closed: bool
+) -> None:
+    remover = ThreadPoolExecutor(1)
+    log = open_wal(tmp_path, remover=remover)
+    for index in (1, 2, 3):
+        log.append([entry_of_size(index, 3000)])
+    oldest, *others = segment_files(tmp_path)
+    oldest.unlink()
+    log.drop_before(2)
+    log.drop_before(2)  # has nothing to delete, and so does not wait
+    wait_for_deletion: Callable[[], None] = log.close if is_closed else partial(log.drop_before, 3)
+    with pytest.raises(FileNotFoundError):
+        wait_for_deletion()
+    log.close()
+    assert segment_files(tmp_path) == others
+    with pytest.raises(RuntimeError, match="after shutdown"):
+        remover.submit(int)
+
+
+def test_old_segments_are_freed_in_steps(tmp_path: Path) -> None:
+    remover = ThreadPoolExecutor(1)
+    with closing(open_wal(tmp_path, syscalls.write, remover)) as log:
+        log.reset(1, 1)  # its deletion is urgent
+        log.append([entry_of_size(2, 3000)])
+        log.append([entry_of_size(3, 3000)])
+        with segment_files(tmp_path)[0].open("r+b") as oldest:
+            oldest.truncate(3 << 20)
+            log.drop_before(3)
+            remover.submit(int).result()
+            assert os.fstat(oldest.fileno()).st_size < 3 << 20
+
+
+@pytest.mark.parametrize(("disk_bytes", "reserved"), [(8000, 1000), (1 << 40, 192 << 20)])
+def test_new_segment_must_leave_space_for_the_backend(
+    tmp_path: Path, disk_bytes: int, reserved: int
+) -> None:
+    free = 4096 + reserved - 1
+    with closing(open_wal(tmp_path, disk_space=lambda _: (free, disk_bytes))) as log:
+        assert log.disk_space() == (free, free + 1)
+        with pytest.raises(WalDiskFullError):
+            log.append([entry_of_size(1, 5000)])
+        free += 1
+        log.sync()
+        assert log.last_index == 1
+
+
+@pytest.mark.parametrize(
+    ("code", "error"), [(errno.EDQUOT, WalDiskFullError), (errno.EIO, OSError)]
+)
+def test_failed_allocation_is_a_full_disk_only_if_space_is_lacking(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int, error: type[OSError]
+) -> None:
+    descriptors = track_descriptors(monkeypatch, tmp_path)
+    monkeypatch.setattr(syscalls, "allocate", failing_with(code))
+    with pytest.raises(error) as raised:
+        open_wal(tmp_path)
+    assert (raised.type, raised.value.errno) == (error, code)
+    assert (descriptors, os.listdir(tmp_path)) == (set(), [])
+
+
+def test_wal_rejects_appends_after_a_failed_reset(tmp_path: Path) -> None:
+    with closing(open_wal(tmp_path)) as log:
+        (tmp_path / "next").mkdir()
+        with pytest.raises(IsADirectoryError):
+            log.reset(5, 1)
+        with pytest.raises(OSError, match="earlier I/O error"):
+            log.append([Entry(1, 6, b"")])
+
+
+@pytest.mark.parametrize("index", [2, 9])
+def test_reopening_deletes_the_segments_before_a_reset(tmp_path: Path, index: int) -> None:
+    """A crash has kept them, or some of them."""
+    with closing(open_wal(tmp_path)) as log:
+        for each in range(1, 5):
+            log.append([entry_of_size(each, 3000)])
+        old = {path: path.read_bytes() for path in segment_files(tmp_path)[::2]}
+        log.write([], HardState(2))
+        log.reset(index, 2)
+    for path, data in old.items():
+        path.write_bytes(data)
+    found = read_past_corruption(tmp_path, 1)
+    assert (found.entries, found.last_index, found.has_corrupt_tail) == ({}, index, False)
+    with closing(open_wal(tmp_path)) as log:
+        assert segment_sizes(tmp_path) == [(index + 1, 4096)]
+        assert (log.first_index, log.last_index, read_entries(log)) == (index + 1, index, [])
+        assert (log.snapshot, log.hard_state) == (SnapshotRecord(index, 2), HardState(2))
+
+
+def test_snapshot_record_in_a_new_segment_does_not_reset_the_wal(tmp_path: Path) -> None:
+    entries = [entry_of_size(index, 3000) for index in (1, 2, 3)]
+    with closing(open_wal(tmp_path)) as log:
+        log.record_snapshot(9, 2)
+        for entry in entries:
+            log.append([entry])
+    (tmp_path / f"{4:016}-{4:020}.log").touch()  # reopening writes its first frame
+    for _ in range(2):
+        with closing(open_wal(tmp_path)) as log:
+            assert (read_entries(log), log.snapshot) == (entries, SnapshotRecord(9, 2))
+
+
+@pytest.mark.parametrize(
+    ("snapshot", "applied", "expected"),
+    [
+        (None, 0, (0, 0)),
+        ((1, 1), 1, (1, 3)),
+        ((1, 2), 1, (2, 1)),
+        ((2, 2), 2, (1, 3)),
+        ((3, 3), 3, (1, 3)),
+        ((4, 3), 3, (1, 3)),
+        ((4, 3), 4, (5, 4)),
+    ],
+)
+def test_interrupted_reset_is_finished_once_and_only_for_an_installed_snapshot(
+    tmp_path: Path, snapshot: tuple[int, int] | None, applied: int, expected: tuple[int, int]
+) -> None:
+    with closing(open_wal(tmp_path)) as log:
+        if snapshot:
+            log.append([Entry(index, index, b"") for index in (1, 2, 3)])
+            log.record_snapshot(*snapshot)
+        log.finish_interrupted_reset(applied)
+        assert (log.first_index, log.last_index) == expected
+        log.append([Entry(5, expected[1] + 1, b"")])
+        log.finish_interrupted_reset(applied)
+        assert log.last_index == expected[1] + 1
+
+
+@pytest.mark.parametrize(
+    ("zeroed", "corrupt_at", "torn_bytes"),
+    [
+        ([(1024, 1536)], 600, 0),
+        ([(600, 1024)], 600, 0),
+        ([(0, 1024), (1536, 2048)], 0, 0),
+        ([(2560, 3072)], 0, 1500),
+        ([(2100, 2560)], 0, 1500),
+        ([(3584, 3600)], 0, 1484),
+        ([(2560, 3071)], 2100, 0),
+        ([(2561, 3072)], 2100, 0),
+        ([(2101, 2560)], 2100, 0),
+        ([(2100, 2101), (2560, 3072)], 2100, 0),
+        ([(2115, 3600)], 0, 15),
+    ],
+)
+def test_only_whole_unwritten_sectors_of_the_last_frame_are_a_torn_write(
+    tmp_path: Path, zeroed: list[tuple[int, int]], corrupt_at: int, torn_bytes: int
+) -> None:
+    """The frames start at 45, 600 and 2100. Their data has the magic number."""
+    entries = [entry_of_size(1, 555), entry_of_size(2, 1500), entry_of_size(3, 1500)]
+    for entry in entries:
+        entry.data = entry.data[:-20] + b"RWL1" * 5
+    write_wal(*([entry] for entry in entries), directory=tmp_path)
+    (path,) = segment_files(tmp_path)
+    for start, end in zeroed:
+        overwrite(path, start, bytes(end - start))
+    if torn_bytes:
+        with closing(open_wal(tmp_path)) as log:
+            assert log.torn_tail == TornTail(path, 2100, torn_bytes)
+        assert path.read_bytes()[2100:] == bytes(4096 - 2100)
+    else:
+        with pytest.raises(CorruptWalError, match=f"at byte {corrupt_at}$"):
+            open_wal(tmp_path)
+
+
+@pytest.mark.parametrize("kept_bytes", [1, 15, 16, 99])
+def test_wal_drops_last_frame_that_the_end_of_the_file_cuts(
+    tmp_path: Path, kept_bytes: int
+) -> None:
+    write_wal([entry_of_size(1, 100)], directory=tmp_path)
+    os.truncate(segment_files(tmp_path)[0], FIRST_FRAME_BYTES + kept_bytes)
+    check_torn_tail_recovery(tmp_path, [])
+
+
+def test_incomplete_read_is_not_taken_for_the_end_of_the_wal(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    open_wal(tmp_path).close()
+    monkeypatch.setattr(os, "fstat", lambda _: SimpleNamespace(st_size=4097))
+    with pytest.raises(OSError, match="ended at byte 4096, before its end"):
+        is_unused(tmp_path)
+
+
+def test_wal_is_unused_until_its_first_write(tmp_path: Path) -> None:
+    assert is_unused(tmp_path)
+    with closing(open_wal(tmp_path)) as log:
+        assert is_unused(tmp_path)
+        (second := tmp_path / "2-1.log").touch()
+        assert not is_unused(tmp_path)
+        second.unlink()
+        log.append([], HardState(1))
+    assert not is_unused(tmp_path)
+
+
+def test_readers_of_a_corrupt_wal_take_no_value_for_a_frame(tmp_path: Path) -> None:
+    _, end = write_wal([Entry(9, 9, b"forged")], directory=tmp_path / "other")
+    forged = segment_files(tmp_path / "other")[0].read_bytes()[FIRST_FRAME_BYTES:end]
+    entries = [Entry(1, 1, forged), Entry(1, 2, b"typed", 1)]
+    with closing(open_wal(tmp_path)) as log:
+        log.append(entries[:1], HardState(1, 2, 1))
+        log.write(entries[1:])
+        log.record_snapshot(5, 1)
+    (path,) = segment_files(tmp_path)
+    frames = [(entries[:1], HardState(1, 2, 1)), (entries[1:], HardState())]
+    assert list(read_intact_frames(tmp_path)) == [([], HardState()), *frames]
+    flip_bit(path, 20)
+    assert list(read_intact_frames(tmp_path)) == frames
+    flip_bit(path, 20)
+    flip_bit(path, FIRST_FRAME_BYTES + 20)
+    error = f"the WAL is corrupt: a frame fails its checksum in {path} at byte {FIRST_FRAME_BYTES}"
+    assert read_past_corruption(tmp_path, 1) == ReadableWal({2: entries[1]}, [error], 0, 2)
+
+
+def test_salvage_keeps_committed_entries_of_an_older_term_before_a_missing_segment(
+    tmp_path: Path,
+) -> None:
+    assert read_past_corruption(tmp_path, 1) == ReadableWal({}, [], commit=0, last_index=0)
+    with closing(open_wal(tmp_path)) as log:
+        log.append([entry_of_size(index, 1000) for index in (1, 2, 3)], HardState(1, 0, 2))
+        log.append([entry_of_size(4, 3000)])
+        log.append([entry_of_size(5, 3000, term=2)], HardState(2, 0, 9))
+    segment_files(tmp_path)[1].unlink()
+    found = read_past_corruption(tmp_path, 2)
+    assert (list(found.entries), found.commit, found.last_index) == ([2, 5], 2, 5)
+
+
+@pytest.mark.parametrize("kept_bytes", [5, 2000])
+def test_salvage_takes_no_cut_frame_of_an_earlier_segment_for_a_torn_tail(
+    tmp_path: Path, kept_bytes: int
+) -> None:
+    write_wal([entry_of_size(1, 3000)], [entry_of_size(2, 3000)], directory=tmp_path)
+    os.truncate(segment_files(tmp_path)[0], FIRST_FRAME_BYTES + kept_bytes)
+    found = read_past_corruption(tmp_path, 1)
+    assert (list(found.entries), len(found.errors)) == ([2], 1)
+
+
+def test_drop_before_deletes_a_segment_without_entries(tmp_path: Path) -> None:
+    with closing(open_wal(tmp_path)) as log:
+        log.append([entry_of_size(1, 5000)])
+        assert log.segment_count == 2
+        log.drop_before(1)
+        assert log.segment_count == 1
+
+
+def test_read_committed_reads_only_the_frames_that_it_returns(tmp_path: Path) -> None:
+    entries = [entry_of_size(index, 100) for index in range(1, 21)]
+    limits = WalLimits(segment_bytes=4096, span_bytes=350, read_bytes=750)
+    with closing(Wal(tmp_path, syscalls.write, limits=limits)) as log:
+        for entry in entries:
+            log.append([entry])
+        start = FIRST_FRAME_BYTES + 1700
+        flip_bit(segment_files(tmp_path)[0], start + 50)
+        assert log.read_committed(9, 20) == entries[8:16]
+        assert log.read_committed(14, 16) == entries[13:16]
+        with pytest.raises(CorruptWalError, match=f"at byte {start}$"):
+            log.read_committed(17, 20)
+
+
+def test_frame_that_is_zeroed_after_its_header_within_a_sector_is_corrupt(tmp_path: Path) -> None:
+    write_wal([entry_of_size(1, 100)], directory=tmp_path)
+    overwrite(segment_files(tmp_path)[0], FIRST_FRAME_BYTES + 16, bytes(100))
+    with pytest.raises(CorruptWalError):
+        open_wal(tmp_path)
+
+
+def test_salvage_ignores_a_commit_index_that_may_describe_lost_entries(tmp_path: Path) -> None:
+    with closing(open_wal(tmp_path)) as log:
+        log.append([entry_of_size(1, 100)])
+        log.append([entry_of_size(1, 100, term=2)])
+        log.append([], HardState(2, 0, 1))
+    for offset in (20, FIRST_FRAME_BYTES + 150):
+        flip_bit(segment_files(tmp_path)[0], offset)
+    found = read_past_corruption(tmp_path, 1)
+    assert (list(found.entries), found.commit, found.has_corrupt_tail) == ([1], 0, True)
