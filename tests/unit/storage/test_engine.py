@@ -26,6 +26,7 @@ from rusd.mvcc.store.backend import (
 )
 from rusd.mvcc.store.errors import BackendIOError
 from rusd.runtime.fd_limit import max_database_files
+from rusd.runtime.memory_plan import plan_memory
 from rusd.storage.engine import (
     SMALL_DATABASE_BYTES,
     Engine,
@@ -199,6 +200,7 @@ def test_swap_database_lets_in_flight_reads_finish(tmp_path: Path) -> None:
     assert len([first, *reading]) == BATCH_ROWS
     del reading
     assert destroy_database(old)
+    assert destroy_database(old), "it is gone already"
     assert (has_database(old), has_database(new)) == (False, True)
     assert stored_batches(engine.tables) == (2, [2, 2, 2])
     assert not destroy_database(new), "it is open"
@@ -512,6 +514,7 @@ def put_random(engine: Engine, table: str, size: int) -> None:
 def test_new_database_is_private_atomic_salvageable_and_bounded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    (tmp_path / "member").mkdir()
     syncs = record_syncs(monkeypatch, tmp_path)
     expected = {
         "atomic_flush": "true",
@@ -522,12 +525,19 @@ def test_new_database_is_private_atomic_salvageable_and_bounded(
         "cache_index_and_filter_blocks": "true",
         "max_open_files": str(max_database_files()),
     }
-    with closing(Engine(tmp_path)) as engine:
-        assert syncs[-1] == ".: keyspace"
+    with closing(Engine(tmp_path / "member")) as engine:
+        assert syncs == [".: member", "member: keyspace"]
+        cache_bytes = engine.tables.events.property_int_value("rocksdb.block-cache-capacity")
+        assert cache_bytes == plan_memory().block_cache_bytes
+        usage = "rocksdb.block-cache-usage"
+        put_random(engine, EVENTS_TABLE, 10)
+        engine.flush()
+        usages = {table.property_int_value(usage) for table in engine.tables.by_name().values()}
+        assert len(usages) == 1, "all tables share the cache"
         assert engine.path.stat().st_mode & 0o777 == 0o700
         for name, value in expected.items():
             assert option_values(engine, name) == [value], name
-        for name in ("max_manifest_file_size", "max_log_file_size"):
+        for name in ("max_manifest_file_size", "max_log_file_size", "write_buffer_size"):
             assert 0 < int(*option_values(engine, name)) <= 16 << 20, name
         assert int(*option_values(engine, "keep_log_file_num")) < 10
 
@@ -657,21 +667,32 @@ def test_checkpoint_links_the_files_of_a_concurrent_compaction(
 ) -> None:
     real_link = os.link
     copy = tmp_path / "copy"
+    linked: list[Path] = []
 
     def link_then_compact(source: Path, target: Path) -> None:
         real_link(source, target)
-        monkeypatch.setattr(os, "link", real_link)
-        engine.compact()
+        linked.append(source)
+        if len(linked) == 2:  # so at least one file that will be replaced is linked
+            engine.compact()
 
+    put_random(engine, LATEST_TABLE, 10)  # its file is not replaced
     for size in (10, 20):
         put_random(engine, EVENTS_TABLE, size)
         engine.flush()
     monkeypatch.setattr(os, "link", link_then_compact)
     engine.checkpoint(copy)
     assert copy.stat().st_mode & 0o777 == 0o700
-    assert len(list(copy.glob("*.sst"))) > 1
+    assert len(list(copy.glob("*.sst"))) > 2
     with open_state_table(copy) as state:
         prune_checkpoint(copy, state)
-    (file,) = live_files(engine.path)
-    assert (live_files(copy), list(copy.glob("*.sst"))) == ([file], [copy / file.name])
-    assert (copy / file.name).samefile(engine.path / file.name)
+    files = live_files(engine.path)
+    assert live_files(copy) == files
+    assert sorted(copy.glob("*.sst")) == [copy / file.name for file in files]
+    assert all((copy / file.name).samefile(engine.path / file.name) for file in files)
+
+
+def test_checkpoint_does_not_wait_for_a_missing_manifest(engine: Engine, tmp_path: Path) -> None:
+    put_random(engine, EVENTS_TABLE, 10)
+    (engine.path / "CURRENT").write_text("MANIFEST-999\n")
+    engine.checkpoint(tmp_path / "copy")
+    assert [file.table for file in live_files(tmp_path / "copy")] == [EVENTS_TABLE]

@@ -13,7 +13,10 @@ from rusd.mvcc.store.errors import BackendIOError, CorruptBackendError
 from rusd.storage.manifest import LiveFile, live_files
 from tests.support.storage.system_calls import failing_with
 
-FULL, FIRST, MIDDLE, LAST = range(1, 5)
+FULL = 1
+FIRST = 2
+MIDDLE = 3
+LAST = 4
 DELETED_FILE = 6
 FAMILY = 200
 FAMILY_ADD = 201

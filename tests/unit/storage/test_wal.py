@@ -928,7 +928,7 @@ def test_readers_of_a_corrupt_wal_take_no_value_for_a_frame(tmp_path: Path) -> N
 def test_salvage_keeps_committed_entries_of_an_older_term_before_a_missing_segment(
     tmp_path: Path,
 ) -> None:
-    assert read_past_corruption(tmp_path, 1) == ReadableWal({}, [], commit=0, last_index=0)
+    assert read_past_corruption(tmp_path, 1) == ReadableWal({}, [], 0, 0, has_corrupt_tail=False)
     with closing(open_wal(tmp_path)) as log:
         log.append([entry_of_size(index, 1000) for index in (1, 2, 3)], HardState(1, 0, 2))
         log.append([entry_of_size(4, 3000)])
