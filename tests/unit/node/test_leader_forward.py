@@ -1,15 +1,22 @@
 """Calls that wait for a silent leader end at the leader change, not at their timeout."""
 
 import asyncio
+from functools import partial
 from pathlib import Path
+from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
-from rusd.node.errors import LeaderLostError
+from rusd.node.errors import LeaderLostError, NoLeaderError, TimedOutError
+from rusd.node.leader_forward import call_leader, run_on_leader
+from rusd.peers.errors import PeerUnreachableError
 from rusd.peers.protocol import PeerMethod
 from rusd.raft.message import MessageKind
 from tests.support.inprocess_cluster import InProcessCluster, inprocess_cluster
 from tests.support.inprocess_member import until
+from tests.support.node.scripted import ScriptedPeers, ScriptedReplica
+from tests.support.node.virtual_time import in_virtual_time, now
 
 
 def swallow_calls(cluster: InProcessCluster, method: PeerMethod) -> list[bytes]:
@@ -62,3 +69,48 @@ async def test_lost_membership_change_fails_at_leader_change(tmp_path: Path) -> 
         await cluster.elect(3)
         with pytest.raises(LeaderLostError):
             await change
+
+
+@pytest.mark.parametrize(
+    ("leaders", "error", "failed_at"),
+    [([2], TimeoutError, 5), ([3], PeerUnreachableError, 1), ([0, 3], PeerUnreachableError, 1)],
+)
+@in_virtual_time
+async def test_call_to_silent_leader_fails_once_it_is_replaced(
+    leaders: list[int], error: type[Exception], failed_at: int
+) -> None:
+    replica: Any = ScriptedReplica(leader=2)
+    peers: Any = ScriptedPeers(lambda *_: asyncio.Future[bytes]())
+    call = asyncio.create_task(call_leader(replica, peers, PeerMethod.PROMOTE, b"", 5))
+    await asyncio.sleep(1)
+    for leader in leaders:
+        replica.elect(leader)
+        await asyncio.sleep(0)
+    with pytest.raises(error):
+        await call
+    assert (now(), replica.on_leader_change) == (failed_at, [])
+
+
+@pytest.mark.parametrize(("leader", "error"), [(0, NoLeaderError), (2, TimedOutError)])
+@in_virtual_time
+async def test_operation_is_retried_until_the_deadline(leader: int, error: type[Exception]) -> None:
+    replica: Any = ScriptedReplica(leader=leader)
+    forward = AsyncMock(side_effect=PeerUnreachableError)
+    await asyncio.sleep(1)
+    with pytest.raises(TimedOutError) as raised:
+        await run_on_leader(replica, 0.12, AsyncMock(), forward, (PeerUnreachableError,))
+    assert raised.type is error
+    seconds_left = [call.args[0] for call in forward.call_args_list]
+    assert seconds_left == pytest.approx([0.12, 0.07, 0.02] if leader else [])
+
+
+@in_virtual_time
+async def test_operation_runs_where_the_leader_is_and_propagates_other_errors() -> None:
+    replica: Any = ScriptedReplica()
+    run = partial(
+        run_on_leader, replica, 1, AsyncMock(return_value=7), AsyncMock(side_effect=KeyError), ()
+    )
+    assert await run() == 7
+    replica.elect(2)
+    with pytest.raises(KeyError):
+        await run()

@@ -1,15 +1,20 @@
 """Tests that a leader transfer either completes or raises the reason for its failure."""
 
 import asyncio
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
 from rusd.node.errors import BadTransfereeError, NotLeaderError, TransferTimedOutError
 from rusd.node.leader_transfer import LeaderTransfer
 from rusd.node.leadership import policy
+from rusd.pb.rpc_pb2 import Member
 from rusd.raft.message import MessageKind
 from tests.support.inprocess_cluster import InProcessCluster, put_revision
 from tests.support.inprocess_member import WAIT_TIMEOUT_S, ResponseRecorder
+from tests.support.node.scripted import ScriptedReplica
+from tests.support.node.virtual_time import in_virtual_time
 
 
 async def test_transfer_returns_once_target_is_leader(cluster: InProcessCluster) -> None:
@@ -83,3 +88,15 @@ async def test_best_effort_transfer_returns_without_reachable_voter(
     monkeypatch.setattr(leader.peers, "active_since", lambda _: None)
     async with asyncio.timeout(0):  # expires at the first suspension
         await leader.consensus.leadership.transfer_before_shutdown()
+
+
+@in_virtual_time
+async def test_transfer_fails_if_another_voter_wins_and_is_skipped_for_the_leader() -> None:
+    replica: Any = ScriptedReplica()
+    membership: Any = SimpleNamespace(members={1: Member(), 2: Member()})
+    transfer = LeaderTransfer(replica, membership, 5)
+    await transfer.transfer_to(1)
+    replica.loop.call_later(1, replica.elect, 3)
+    with pytest.raises(TransferTimedOutError):
+        await transfer.transfer_to(2, "why")
+    assert (replica.handovers, replica.on_leader_change) == ([(0, "transfer", 2, "why")], [])

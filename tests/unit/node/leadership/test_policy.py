@@ -1,4 +1,4 @@
-"""The size of a link trial. The simulator tests the decisions (tests/sim/test_leadership.py)."""
+"""The size of a link trial. The decisions are in test_policy_decisions.py."""
 
 from collections import deque
 from pathlib import Path
