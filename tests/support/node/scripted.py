@@ -8,10 +8,14 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from types import SimpleNamespace
+from typing import Any
 
+from rusd.node.lease_expiry import LeaseExpirer
+from rusd.pb.rpc_pb2 import LeaseCheckpointRequest
 from rusd.raft.message import ConfState
 from rusd.raft.progress import Inflights, Progress, ProgressState
 from rusd.statemachine.entry import RequestKind
+from rusd.statemachine.lessor import LeaseExpireRequest, Lessor
 from rusd.wire.service import Responder
 
 COMMIT = 10
@@ -119,14 +123,42 @@ class ScriptedRole:
     on_change: list[Callable[[], None]] = field(default_factory=list)
 
 
-class RecordingProposer:
-    """A `Proposer` that accepts every request, and applies none."""
+class ScriptedLeases:
+    """A `LeaseExpirer` with a failover grace period of 1 s, whose proposals are never applied."""
 
-    def __init__(self) -> None:
-        self.proposals: list[tuple[RequestKind, bytes, Responder]] = []
+    def __init__(self, ttls: dict[int, int], voters: int = 3, leader: int = 1) -> None:
+        """`ttls` are by lease ID, which is also the index of the grant."""
+        self.replica = ScriptedReplica(voters, leader)
+        self.role = ScriptedRole()
+        self.lessor = Lessor(self.replica.loop.time)
+        for lease, ttl in ttls.items():
+            self.lessor.grant(lease, ttl, lease)
+        self.proposals: list[tuple[int, bytes, Responder]] = []
+        proposer: Any = self
+        replica: Any = self.replica
+        membership: Any = SimpleNamespace(is_single_member=voters == 1)
+        self.expirer = LeaseExpirer(
+            proposer, replica, membership, self.lessor, self.role, 1, self.replica.loop.time
+        )
 
-    def propose(
-        self, kind: RequestKind, message: bytes, _request: object, caller: Responder, _tag: int
-    ) -> bool:
+    def propose(self, kind: int, message: bytes, _: object, caller: Responder, _tag: int) -> bool:
         self.proposals.append((kind, message, caller))
         return True
+
+    def _messages(self, kind: int) -> list[bytes]:
+        return [message for each, message, _ in self.proposals if each == kind]
+
+    def expired(self) -> list[int]:
+        """Returns the lease of each proposed expiry."""
+        return [
+            LeaseExpireRequest.decode(x).lease for x in self._messages(RequestKind.LEASE_EXPIRE)
+        ]
+
+    def checkpoints(self) -> list[list[tuple[int, int, int]]]:
+        """Returns the lease, remaining TTL and grant index of each checkpoint, by request."""
+        requests = map(
+            LeaseCheckpointRequest.FromString, self._messages(RequestKind.LEASE_CHECKPOINT)
+        )
+        return [
+            [(x.ID, x.remaining_TTL, x.grant_index) for x in each.checkpoints] for each in requests
+        ]

@@ -1,7 +1,8 @@
-"""Tests of lease expiry and checkpoints on a member with a real WAL."""
+"""Tests of lease expiry and checkpoints on a member with a real WAL, and in virtual time."""
 
 import asyncio
 import time
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -17,10 +18,12 @@ from rusd.pb.rpc_pb2 import (
     PutRequest,
 )
 from rusd.statemachine.entry import RequestKind
-from rusd.statemachine.lessor import MAX_EXPIRY_DEFERRAL_S, Lease
+from rusd.statemachine.lessor import MAX_EXPIRY_DEFERRAL_S, Lease, NoSuchLeaseError
 from tests.support.api.fakes import RecordedStream
 from tests.support.inprocess_cluster import BlockableDisk
 from tests.support.inprocess_member import ResponseRecorder, RunningMember, running, until
+from tests.support.node.scripted import COMMIT, ScriptedLeases
+from tests.support.node.virtual_time import block_loop, in_virtual_time, now, sleep_until
 
 
 async def grant_lease(member: RunningMember, lease: int, ttl: int, *keys: bytes) -> Lease:
@@ -210,3 +213,148 @@ async def test_checkpoint_does_not_shorten_later_lease_with_same_id(tmp_path: Pa
         member.consensus.lease_expirer.checkpoint_before_transfer()
         await member.proposer.wait_idle()
         assert [member.lessor.get(lease).remaining_ttl for lease in (1, 2)] == [100, 10]
+
+
+@pytest.mark.parametrize(("voters", "grace_s"), [(1, 0), (3, 1)])
+@in_virtual_time
+async def test_countdowns_restart_when_this_member_starts_to_decide_about_leases(
+    voters: int, grace_s: int
+) -> None:
+    leases = ScriptedLeases({1: 60}, voters)
+    lessor = leases.lessor
+    assert lessor.seconds_left(lessor.get(1)) == 60 + grace_s
+    for is_writable, elapsed_s in (True, 1), (False, 2), (False, 3), (True, 0), (True, 1):
+        await asyncio.sleep(1)
+        leases.role.is_writable = is_writable
+        for callback in leases.role.on_change:
+            callback()
+        assert lessor.seconds_left(lessor.get(1)) == 60 + grace_s - elapsed_s
+    leases.replica.elect(1)
+    assert lessor.seconds_left(lessor.get(1)) == 60 + grace_s
+
+
+@pytest.mark.parametrize(("leader", "is_writable"), [(2, True), (1, False)])
+@in_virtual_time
+async def test_only_the_primarys_leader_expires_and_checkpoints_leases(
+    leader: int, is_writable: bool
+) -> None:
+    leases = ScriptedLeases({1: 1, 2: 60}, leader=leader)
+    leases.role.is_writable = is_writable
+    leases.expirer.start()
+    await asyncio.sleep(5)
+    leases.expirer.checkpoint_before_transfer()
+    leases.expirer.stop()
+    assert leases.proposals == []
+    assert leases.lessor.seconds_left(leases.lessor.get(2)) == 55 + (leader == 1)
+
+
+@in_virtual_time
+async def test_backlog_of_expired_leases_is_proposed_in_quick_steps() -> None:
+    leases = ScriptedLeases(dict.fromkeys(range(1200), 1), voters=1)
+    await asyncio.sleep(0.1)
+    leases.expirer.start()
+    await sleep_until(1.11)
+    assert 0 < len(leases.expired()) < 1200
+    await sleep_until(1.2)
+    assert leases.expired() == list(range(1200))
+
+
+@pytest.mark.parametrize(
+    ("pending", "silent_ticks", "commits_per_s", "is_outage"),
+    [(0, 2, 0, False), (0, 3, 0, True), (1, 0, 0, True), (99, 3, 10, False)],
+)
+@in_virtual_time
+async def test_leases_neither_expire_nor_are_checkpointed_while_raft_is_stuck(
+    pending: int, silent_ticks: int, commits_per_s: int, is_outage: bool
+) -> None:
+    leases = ScriptedLeases({1: 1, 2: 60}, voters=1)
+    raw = leases.replica.raw
+    raw.last_index += pending
+    raw.ticks_since_quorum = silent_ticks
+    leases.expirer.start()
+    while now() < 2.5:
+        await asyncio.sleep(0.1)
+        raw.commit = COMMIT + int(commits_per_s * now())
+    assert (bool(leases.expired()), bool(leases.checkpoints())) == (not is_outage,) * 2
+    raw.last_index = raw.commit
+    raw.ticks_since_quorum = 0
+    await sleep_until(4.1)
+    assert bool(leases.expired()) != is_outage, "the grace period is as long as the outage"
+    await sleep_until(5.1)
+    assert set(leases.expired()) == {1}
+
+
+@pytest.mark.parametrize(("late_s", "is_renewed"), [(0.15, False), (0.25, True)])
+@in_virtual_time
+async def test_only_a_long_stall_of_the_process_gives_a_grace_period(
+    late_s: float, is_renewed: bool
+) -> None:
+    leases = ScriptedLeases({1: 1, 2: 1}, voters=1)
+    await asyncio.sleep(0.75)
+    leases.expirer.start()
+    block_loop(EXPIRY_CHECK_INTERVAL_S + late_s)
+    with nullcontext() if is_renewed else pytest.raises(NoSuchLeaseError):
+        leases.expirer.renew(1)
+    assert leases.expired() == []
+    await asyncio.sleep(0.01)
+    assert leases.expired() == ([] if is_renewed else [1, 2])
+
+
+@in_virtual_time
+async def test_stopped_expirer_proposes_nothing_more() -> None:
+    leases = ScriptedLeases({1: 2, 2: 60}, voters=1)
+    leases.expirer.start()
+    block_loop(0.5)
+    leases.expirer.renew(2)
+    leases.expirer.stop()
+    await asyncio.sleep(5)
+    leases.expirer.renew(2)
+    await asyncio.sleep(5)
+    assert leases.proposals == []
+
+
+@in_virtual_time
+async def test_scans_checkpoint_each_lease_that_needs_it_once() -> None:
+    leases = ScriptedLeases(dict.fromkeys(range(1, 2301), 60), voters=1)
+    leases.lessor.grant(9999, 60, 1)  # not inherited from an earlier leader
+    await asyncio.sleep(0.1)
+    leases.expirer.start()
+    await sleep_until(1.2)
+    leases.lessor.revoke(1)
+    await sleep_until(1.6)
+    expected = [(lease, 59, lease) for lease in range(2, 2301)]
+    assert [each for request in leases.checkpoints() for each in request] == expected
+    assert max(map(len, leases.checkpoints())) == 1000
+    assert leases.lessor.get(2).pending_checkpoints == 1
+    leases.proposals.clear()
+    leases.lessor.checkpoint(2, 59)
+    await sleep_until(2.6)
+    assert leases.checkpoints() == [[(2, 58, 2)]]
+
+
+@in_virtual_time
+async def test_leader_checkpoints_the_first_leases_to_expire_before_a_transfer() -> None:
+    leases = ScriptedLeases({lease: 2000 - lease for lease in range(1, 1002)}, voters=1)
+    leases.expirer.checkpoint_before_transfer()
+    assert leases.proposals == [], "no lease has lost a second yet"
+    await asyncio.sleep(5)
+    leases.expirer.checkpoint_before_transfer()
+    assert leases.checkpoints() == [[(lease, 1995 - lease, lease) for lease in range(1001, 1, -1)]]
+
+
+@in_virtual_time
+async def test_waiting_renewals_share_one_proposal_and_its_outcome() -> None:
+    leases = ScriptedLeases({1: 60, 2: 60})
+    for outcome in errors.TIMEOUT, b"":
+        callers = [ResponseRecorder() for _ in range(3)]
+        for lease, caller in zip((1, 2, 1), callers, strict=True):
+            leases.expirer.restore_full_ttl(leases.lessor.get(lease), caller)
+        await asyncio.sleep(1)
+        assert leases.checkpoints() == [[(1, 0, 0), (2, 0, 0)]]
+        _, _, proposal = leases.proposals.pop()
+        if isinstance(outcome, bytes):
+            proposal.reply(0, outcome)
+        else:
+            proposal.fail(0, outcome)
+        await asyncio.sleep(1)
+        assert [each.responses for each in callers] == [{1: outcome}, {2: outcome}, {1: outcome}]

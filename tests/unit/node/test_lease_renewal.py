@@ -3,15 +3,25 @@
 import asyncio
 import struct
 from pathlib import Path
+from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
-from rusd.node.errors import LeaderChangedError, NoLeaderError
+from rusd.api import errors
+from rusd.node.errors import LeaderChangedError, NoLeaderError, ReadTimeoutError, TimedOutError
+from rusd.node.lease_renewal import NOT_PRIMARY_TTL, LeaseRenewer, time_to_live
 from rusd.node.proposer import ProposalLimits
-from rusd.pb.rpc_pb2 import LeaseRevokeRequest
+from rusd.node.read_barrier import ReadScope
+from rusd.pb.rpc_pb2 import LeaseRevokeRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse
+from rusd.peers.errors import PeerCallError, PeerUnreachableError
+from rusd.peers.protocol import PeerMethod
 from rusd.raft.message import MessageKind
+from rusd.statemachine.alarms import FencedError
 from tests.support.inprocess_cluster import ClusterMember, InProcessCluster, inprocess_cluster
 from tests.support.inprocess_member import ResponseRecorder, until
+from tests.support.node.scripted import ScriptedLeases, ScriptedPeers
+from tests.support.node.virtual_time import in_virtual_time
 
 ELECTION_TIMEOUT_S = 1.0
 
@@ -211,3 +221,145 @@ async def test_renewal_without_leader_fails_with_no_leader(tmp_path: Path) -> No
     async with inprocess_cluster(tmp_path, ProposalLimits(request_timeout_s=0.2)) as cluster:
         await cluster.depose(1)
         assert isinstance(await cluster[1].renew(1), NoLeaderError)
+
+
+class Renewals(ScriptedLeases):
+    """Member 1's renewer, with the leases 7 and 8. Its read barrier and leader are scripted."""
+
+    def __init__(self, leader: int = 1) -> None:
+        super().__init__({7: 60, 8: 30}, voters=1, leader=leader)
+        self.lessor.attach(7, b"key")
+        self.barrier = AsyncMock(is_open=False)
+        self.forwarded = AsyncMock()
+        self.peers: Any = ScriptedPeers(self.forwarded)
+        replica: Any = self.replica
+        self.renewer = LeaseRenewer(
+            replica, self.barrier, self.peers, self.lessor, self.expirer, self.role, 5
+        )
+
+    async def renew(self, *leases: int) -> list[int | type[Exception]]:
+        """Returns the results within 10 s."""
+        results: list[int | Exception] = []
+        for lease in leases:
+            self.renewer.renew(lease, results.append)
+        await asyncio.sleep(10)
+        return [each if isinstance(each, int) else type(each) for each in results]
+
+
+def int64s(*numbers: int) -> bytes:
+    return struct.pack(f">{len(numbers)}q", *numbers)
+
+
+@in_virtual_time
+async def test_follower_forwards_each_lease_once_per_call_and_retries() -> None:
+    member = Renewals(leader=2)
+    member.forwarded.side_effect = [PeerUnreachableError, PeerCallError, int64s(60, 0), int64s(30)]
+    assert await member.renew(*[7] * 9999, -9, 8) == [*[60] * 9999, 0, 30]
+    bodies = [int64s(1, 7, -9)] * 3 + [int64s(1, 8)]
+    calls = [call.args for call in member.forwarded.call_args_list]
+    assert calls == [(2, PeerMethod.KEEP_ALIVE, body) for body in bodies]
+    member.forwarded.side_effect = TimeoutError
+    assert await member.renew(7, 8) == [TimedOutError] * 2
+    member.replica.elect(0)
+    assert await member.renew(7) == [NoLeaderError]
+
+
+@pytest.mark.parametrize("is_open", [True, False])
+@in_virtual_time
+async def test_leader_renews_leases_only_as_the_confirmed_primary(is_open: bool) -> None:
+    member = Renewals()
+    member.barrier.is_open = is_open
+    assert await member.renew(7, 9, 8) == [60, 0, 30]
+    scopes = [call.args[0] for call in member.barrier.confirm.call_args_list]
+    assert scopes == ([] if is_open else [ReadScope.LIVENESS])
+    member.role.is_writable = False
+    assert await member.renew(7, 8) == [NOT_PRIMARY_TTL] * 2
+    assert member.lessor.renewed_count == 2
+
+
+@pytest.mark.parametrize(
+    ("is_delayed", "is_ready", "is_writable", "left_s"),
+    [
+        (True, True, True, 60),
+        (False, True, True, 50),
+        (True, False, True, 50),
+        (True, True, False, 50),
+    ],
+)
+@in_virtual_time
+async def test_unconfirmed_renewal_extends_the_lease_only_while_applying_is_delayed(
+    is_delayed: bool, is_ready: bool, is_writable: bool, left_s: int
+) -> None:
+    member = Renewals()
+    member.replica.is_apply_delayed = is_delayed
+    member.replica.is_ready_leader = is_ready
+    member.role.is_writable = is_writable
+    member.barrier.confirm.side_effect = ReadTimeoutError
+    await asyncio.sleep(10)
+    with pytest.raises(PeerCallError, match="ReadTimeoutError"):
+        await member.peers.handlers[PeerMethod.KEEP_ALIVE](2, int64s(0, 9, 7))
+    assert member.lessor.seconds_left(member.lessor.get(7)) == left_s
+
+
+@pytest.mark.parametrize("is_applied", [True, False])
+@in_virtual_time
+async def test_renewal_of_shortened_leases_waits_for_their_checkpoint(is_applied: bool) -> None:
+    member = Renewals()
+    for lease in 7, 8:
+        member.lessor.checkpoint(lease, 5)
+    renewal = asyncio.create_task(member.peers.handlers[PeerMethod.KEEP_ALIVE](2, int64s(1, 7, 8)))
+    await asyncio.sleep(1)
+    assert member.checkpoints() == [[(7, 0, 0), (8, 0, 0)]]
+    _, _, proposal = member.proposals.pop()
+    if is_applied:
+        for lease in 7, 8:
+            member.lessor.checkpoint(lease, 0)
+        proposal.reply(0, b"")
+        assert await renewal == int64s(60, 30)
+    else:
+        proposal.fail(0, errors.TIMEOUT)
+        with pytest.raises(PeerCallError, match="LeaderChangedError"):
+            await renewal
+    member.barrier.confirm.assert_not_called()
+
+
+@in_virtual_time
+async def test_time_to_live_comes_from_the_confirmed_leader() -> None:
+    member = Renewals()
+    await asyncio.sleep(40.5)
+    for request, expected in (
+        (LeaseTimeToLiveRequest(ID=7), LeaseTimeToLiveResponse(ID=7, TTL=19, grantedTTL=60)),
+        (
+            LeaseTimeToLiveRequest(ID=7, keys=True),
+            LeaseTimeToLiveResponse(ID=7, TTL=19, grantedTTL=60, keys=[b"key"]),
+        ),
+        (LeaseTimeToLiveRequest(ID=8), LeaseTimeToLiveResponse(ID=8, TTL=0, grantedTTL=30)),
+        (LeaseTimeToLiveRequest(ID=9, keys=True), LeaseTimeToLiveResponse(ID=9, TTL=-1)),
+    ):
+        assert await member.renewer.time_to_live(request) == expected
+        assert time_to_live(member.lessor, request) == expected
+    member.barrier.confirm.side_effect = ReadTimeoutError
+    with pytest.raises(TimedOutError):
+        await member.renewer.time_to_live(LeaseTimeToLiveRequest(ID=7))
+    with pytest.raises(PeerCallError):
+        await member.peers.handlers[PeerMethod.TIME_TO_LIVE](2, b"")
+
+
+@in_virtual_time
+async def test_follower_adds_its_own_keys_after_the_read_barrier() -> None:
+    member = Renewals(leader=2)
+
+    async def query(leaders_ttl: int) -> LeaseTimeToLiveResponse:
+        response = LeaseTimeToLiveResponse(ID=7, TTL=leaders_ttl)
+        member.forwarded.return_value = response.SerializeToString()
+        return await member.renewer.time_to_live(LeaseTimeToLiveRequest(ID=7, keys=True))
+
+    assert await query(5) == LeaseTimeToLiveResponse(ID=7, TTL=5, keys=[b"key"])
+    body = LeaseTimeToLiveRequest(ID=7).SerializeToString()
+    member.forwarded.assert_called_once_with(2, PeerMethod.TIME_TO_LIVE, body)
+    assert await query(-1) == LeaseTimeToLiveResponse(ID=7, TTL=-1)
+    member.barrier.confirm.side_effect = lambda _: member.lessor.revoke(7)
+    assert await query(5) == LeaseTimeToLiveResponse(ID=7, TTL=-1)
+    member.barrier.confirm.side_effect = FencedError
+    with pytest.raises(TimedOutError):
+        await query(5)

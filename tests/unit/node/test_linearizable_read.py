@@ -7,13 +7,15 @@ from typing import Any
 
 import pytest
 
-from rusd.node.errors import InternalReadError, ReadTimeoutError, StoppedError
+from rusd.node.errors import DivergedError, InternalReadError, ReadTimeoutError, StoppedError
 from rusd.node.proposer import ProposalLimits
 from rusd.node.replica import Replica
 from rusd.node.snapshot.staging import StagedSnapshot
-from rusd.raft.message import Message, MessageKind
+from rusd.raft.message import Divergence, Message, MessageKind
 from tests.support.inprocess_cluster import InProcessCluster, inprocess_cluster, put_revision
 from tests.support.inprocess_member import WAIT_TIMEOUT_S, ResponseRecorder, until
+from tests.support.node.reading_follower import ReadingFollower, reading_follower
+from tests.support.node.virtual_time import in_virtual_time, sleep_until
 
 
 async def test_failing_read_callback_does_not_affect_other_reads(cluster: InProcessCluster) -> None:
@@ -208,3 +210,169 @@ async def test_read_without_leader_resumes_after_election(cluster: InProcessClus
     cluster.heal()
     await cluster.elect(2)
     assert await read is None
+
+
+async def start_round(follower: ReadingFollower, *names: str) -> None:
+    """Queues some reads, and lets 1/16 s pass."""
+    for name in names:
+        follower.batcher.wait(follower.read(name))
+    await asyncio.sleep(1 / 16)
+
+
+@in_virtual_time
+async def test_rounds_are_released_in_order_once_confirmed_and_applied(tmp_path: Path) -> None:
+    with reading_follower(tmp_path) as follower:
+        batcher = follower.batcher
+        batches: list[int] = []
+        batcher.on_released.append(lambda: batches.append(len(follower.outcomes)))
+        await asyncio.sleep(1)
+        for names in "ab", "c", "d", "e":
+            await start_round(follower, *names)
+        follower.confirm(index=2, request=1)
+        follower.confirm(index=1, request=0)  # overtaken
+        follower.confirm(index=3, request=2)
+        await asyncio.sleep(0.25)
+        assert (batcher.pending_count, batches) == (5, [])
+        for commit in 2, 3, 4:
+            follower.heartbeat(commit)
+        assert follower.outcomes == [(name, None) for name in "abcd"]
+        assert (batches, batcher.pending_count, batcher.failed_reads) == ([3, 4], 1, 0)
+        assert (batcher.round_sizes.total, batcher.round_sizes.counts[:2]) == (5, [3, 1])
+        assert batcher.read_latency.total == (8 + 7 + 6) / 16
+
+
+@in_virtual_time
+async def test_overlapping_rounds_are_paced_by_the_age_of_the_oldest(tmp_path: Path) -> None:
+    with reading_follower(tmp_path) as follower:
+        for queued_at in 1, 1.0005, 1.0006, 1.32, 1.33, 1.35:
+            await sleep_until(queued_at)
+            follower.batcher.wait(follower.read(""))
+        follower.confirm(request=0)
+        await sleep_until(1.355)
+        follower.confirm()  # no round is in flight now, so the last read need not wait
+        await sleep_until(1.5)
+        sent_at = [at for at, _ in follower.requests]
+        assert sent_at == pytest.approx([1, 1.001, 1.32, 1.32 + 0.33 / 16, 1.355])
+
+
+@in_virtual_time
+async def test_lost_request_is_repeated_until_its_reads_time_out(tmp_path: Path) -> None:
+    with reading_follower(tmp_path) as follower:
+        for name, queued_at in ("a", 1.125), ("b", 1.375):
+            await sleep_until(queued_at)
+            await start_round(follower, name)
+        await sleep_until(9)
+        assert [at for at, _ in follower.requests] == [1.125, 1.375, 1.75, 2.5, 3.25]
+        assert follower.outcomes == [("a", ReadTimeoutError), ("b", ReadTimeoutError)]
+        batcher = follower.batcher
+        assert (batcher.retried_rounds, batcher.failed_reads, batcher.pending_count) == (3, 2, 0)
+
+
+@in_virtual_time
+async def test_each_read_of_a_batch_has_its_own_timeout(tmp_path: Path) -> None:
+    with reading_follower(tmp_path) as follower:
+        follower.lose_leader()
+        for name, queued_at in ("a", 0), ("b", 0.25), ("c", 0.5):
+            await sleep_until(queued_at)
+            await start_round(follower, name)
+        for count, at in enumerate((2.1, 2.3, 2.6, 2.8)):
+            await sleep_until(at)
+            assert follower.outcomes == [(name, ReadTimeoutError) for name in "abc"[:count]]
+        assert follower.batcher.round_sizes.total == 0
+
+
+@in_virtual_time
+async def test_round_that_timed_out_does_not_hold_back_later_ones(tmp_path: Path) -> None:
+    with reading_follower(tmp_path) as follower:
+        for name, index in ("a", 4), ("b", 1):
+            await start_round(follower, name)
+            follower.confirm(index)
+            await asyncio.sleep(3)
+        assert follower.outcomes == [("a", ReadTimeoutError), ("b", None)]
+
+
+@in_virtual_time
+async def test_unconfirmed_reads_go_to_the_new_leader_at_once(tmp_path: Path) -> None:
+    with reading_follower(tmp_path) as follower:
+        await start_round(follower, "a")
+        await start_round(follower, "b")
+        follower.lose_leader()
+        follower.confirm(request=0)
+        await start_round(follower, "c")
+        assert follower.outcomes == [("a", None)]
+        follower.heartbeat(leader=3)
+        assert [(at, each.to) for at, each in follower.requests[2:]] == [(3 / 16, 3)]
+        follower.confirm()
+        await asyncio.sleep(3)
+        assert follower.outcomes == [(name, None) for name in "abc"]
+
+
+@in_virtual_time
+async def test_divergence_fails_each_pending_read_once(tmp_path: Path) -> None:
+    with reading_follower(tmp_path) as follower:
+        await start_round(follower, "confirmed")
+        follower.confirm(index=2)
+        await start_round(follower, "sent")
+        follower.replica.raw.stop(Divergence(1, 2, 1, is_loss=True))
+        await start_round(follower, "queued")
+        assert dict(follower.outcomes) == dict.fromkeys(
+            ("confirmed", "sent", "queued"), DivergedError
+        )
+        assert (follower.batcher.pending_count, follower.batcher.failed_reads) == (0, 3)
+        with pytest.raises(DivergedError):
+            await follower.batcher.catch_up()
+
+
+@pytest.mark.parametrize("is_committed_first", [True, False])
+@in_virtual_time
+async def test_keyless_read_overtakes_only_stalled_writes_of_keys(
+    tmp_path: Path, is_committed_first: bool
+) -> None:
+    with reading_follower(tmp_path) as follower:
+        follower.is_stalled = True
+        follower.heartbeat(4 if is_committed_first else 1)
+        reused = follower.read("keyless")
+        for index, keyless in (3, reused), (4, follower.read("behind a revocation")):
+            follower.batcher.wait_except_for_keys(keyless)
+            await start_round(follower, f"keys at {index}")
+            follower.confirm(index)
+        await asyncio.sleep(0)
+        assert follower.outcomes == [("keyless", None)] * is_committed_first
+        follower.heartbeat(4)
+        await asyncio.sleep(0.25)
+        follower.batcher.wait(reused)
+        await start_round(follower)
+        follower.confirm(3)
+        await start_round(follower)
+        assert (follower.outcomes, follower.batcher.pending_count) == ([("keyless", None)], 4)
+
+
+@in_virtual_time
+async def test_keyless_read_may_resume_applying(tmp_path: Path) -> None:
+    with reading_follower(tmp_path) as follower:
+
+        def apply_all(error: Exception | None) -> None:
+            follower.read("keyless")(error)
+            follower.replica.applied_index = 3
+            for callback in follower.replica.on_applied_index:
+                callback()
+
+        follower.is_stalled = True
+        follower.heartbeat(3)
+        follower.batcher.wait_except_for_keys(apply_all)
+        await start_round(follower)
+        follower.confirm(3)
+        await start_round(follower)
+        assert follower.outcomes == [("keyless", None)]
+
+
+@in_virtual_time
+async def test_catch_up_outlasts_timeouts_and_cancelled_reads_do_no_harm(tmp_path: Path) -> None:
+    with reading_follower(tmp_path) as follower:
+        catching_up = asyncio.create_task(follower.batcher.catch_up())
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(follower.batcher.confirm(), 1)
+        await sleep_until(3)
+        assert not catching_up.done()
+        follower.confirm()
+        await asyncio.wait_for(catching_up, 0.1)

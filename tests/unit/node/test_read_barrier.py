@@ -5,7 +5,7 @@ it waits on the read barrier or is listed.
 """
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any, Final
@@ -14,10 +14,13 @@ import pytest
 
 from rusd.api import errors
 from rusd.extensions.standby.errors import AUTH_READ_ONLY, READ_ONLY
+from rusd.node.errors import ReadTimeoutError, StoppedError
 from rusd.node.proposer import ProposalLimits
+from rusd.node.read_barrier import ReadBarrier, ReadScope
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.insight_pb2 import DiffRequest, HistoryRequest
 from rusd.runtime.replicated_rules import FENCE_PREFIX
+from rusd.statemachine.alarms import FencedError
 from rusd.wire.grpc import Status
 from rusd.wire.service import RequestHeaders
 from tests.support.inprocess_cluster import inprocess_cluster
@@ -30,6 +33,9 @@ from tests.support.inprocess_member import (
 )
 from tests.support.members import rusd_command
 from tests.support.methods import METHODS
+from tests.support.node.reading_follower import reading_follower
+from tests.support.node.scripted import ScriptedRole
+from tests.support.node.virtual_time import in_virtual_time
 from tests.support.standby.harness import Lab, enable_auth, grant, put
 from tests.support.users import AuthUsers, IdentifiedClient
 
@@ -240,3 +246,69 @@ async def test_lagging_member_checks_permissions_after_the_barrier(
         response = asyncio.ensure_future(cluster[2].request(read, IdentifiedClient(None)))
         asyncio.get_running_loop().call_soon(cluster[2].resume_apply)
         assert await response == errors.USER_EMPTY
+
+
+@pytest.mark.parametrize(
+    ("role", "foreign"),
+    [
+        (ScriptedRole(), set()),
+        (ScriptedRole(is_writable=False), {ReadScope.KEYS}),
+        (ScriptedRole(is_writable=False, is_standby=True), {ReadScope.KEYS, ReadScope.METADATA}),
+    ],
+)
+@in_virtual_time
+async def test_confirmed_read_of_another_clusters_data_needs_the_primary(
+    tmp_path: Path, role: ScriptedRole, foreign: set[ReadScope]
+) -> None:
+    with reading_follower(tmp_path) as follower:
+        barrier = ReadBarrier(follower.replica, follower.batcher, role)
+
+        async def outcomes(finish: Callable[[], None]) -> list[type[Exception] | None]:
+            follower.outcomes.clear()
+            for scope in ReadScope:
+                barrier.wait(scope, follower.read(scope.name))
+            await asyncio.sleep(0.1)
+            assert not follower.outcomes
+            finish()
+            await asyncio.sleep(0.1)
+            return [error for _, error in follower.outcomes]
+
+        assert await outcomes(follower.batcher.fail_all) == [StoppedError] * len(ReadScope)
+        expected = [FencedError if scope in foreign else None for scope in ReadScope]
+        assert await outcomes(follower.confirm) == expected
+        barrier.register_primary(lambda done: done(KeyError()))
+        assert await outcomes(follower.confirm) == [KeyError if x else None for x in expected]
+
+
+@pytest.mark.parametrize(
+    ("is_only_voter", "is_writable", "commit", "at_once", "when_confirmed"),
+    [
+        (True, True, 1, ["KEYS", "METADATA"], ["CLUSTER", "LIVENESS"]),
+        (True, True, 2, [], ["LIVENESS"]),
+        (True, False, 1, [], ["KEYS", "METADATA", "CLUSTER", "LIVENESS"]),
+        (False, True, 1, [], ["KEYS", "METADATA", "CLUSTER", "LIVENESS"]),
+    ],
+)
+@in_virtual_time
+async def test_only_an_up_to_date_sole_voter_of_the_primary_skips_read_index(
+    tmp_path: Path,
+    is_only_voter: bool,
+    is_writable: bool,
+    commit: int,
+    at_once: list[str],
+    when_confirmed: list[str],
+) -> None:
+    with reading_follower(tmp_path) as follower:
+        follower.is_stalled = True
+        follower.heartbeat(commit)
+        follower.replica.is_only_voter = is_only_voter
+        barrier = ReadBarrier(follower.replica, follower.batcher, ScriptedRole(is_writable))
+        for scope in ReadScope:
+            barrier.wait(scope, follower.read(scope.name))
+        assert follower.outcomes == [(name, None) for name in at_once]
+        await asyncio.sleep(0.1)
+        follower.confirm(commit)
+        await asyncio.sleep(0.1)
+        assert [name for name, _ in follower.outcomes] == at_once + when_confirmed
+        with pytest.raises(ReadTimeoutError):
+            await barrier.confirm(ReadScope.CLUSTER)

@@ -80,7 +80,7 @@ async def test_silent_link_is_stalled_until_a_padded_probe_passes(
         assert list(monitor.round_trips_s) == [3]
         links.delays_s[2] = 0
         await links.tick()
-        assert monitor.write_obstacle == ""
+        assert (monitor.write_obstacle, monitor.round_trips_s) == ("", {2: 0, 3: 0})
         assert links.probes[2] == [(start_s, 0), (start_s + stall_s + 1, MIN_TRIAL_BYTES)]
 
 
@@ -129,6 +129,7 @@ async def test_local_delay_covers_late_ticks_and_long_iterations(
     interval_s: float, iteration_s: float, delay_s: float
 ) -> None:
     links = Links()
+    assert links.monitor.local_delay_s == 0
     await links.tick(2)
     links.monitor.tick()
     await asyncio.sleep(interval_s)
@@ -172,7 +173,7 @@ async def test_time_as_a_follower_does_not_count_as_a_commit_stall() -> None:
 @in_virtual_time
 async def test_follower_reports_the_leaders_stall_until_that_entry_commits() -> None:
     links = Links()
-    links.replica.raw.commit = 0
+    links.replica.raw.term = links.replica.raw.commit = 0
     links.monitor.tick()
     obstacles = [links.monitor.write_obstacle]
     links.response = (COMMIT + 1).to_bytes(8) + b"a later field"

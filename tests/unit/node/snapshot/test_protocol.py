@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from rusd.node.snapshot.protocol import (
     FRAME_HEADER,
     MAX_FILES,
+    CorruptSnapshotError,
     FileInfo,
     SnapshotFrame,
     SnapshotManifest,
@@ -22,6 +23,7 @@ from rusd.node.snapshot.protocol import (
     encode_frame,
     encode_frame_header,
     encode_manifest,
+    encode_refusal,
     read_frame,
 )
 from rusd.peers.errors import PeerProtocolError
@@ -112,3 +114,15 @@ async def test_frame_with_flipped_bit_is_rejected() -> None:
         flipped[bit // 8] ^= 1 << bit % 8
         with pytest.raises((PeerProtocolError, EOFError)):
             await read(bytes(flipped))
+
+
+def test_wire_format_is_stable() -> None:
+    kinds = "OFFER", "HAVE", "PIECE", "CHECKSUMS", "WORKING", "DONE", "REFUSED"
+    assert [SnapshotFrame[name].value for name in kinds] == [1, 2, 3, 4, 5, 6, 7]
+    assert encode_frame(SnapshotFrame.DONE, b"a") == bytes.fromhex("00000001 e8b7be43 06 61")
+    assert encode_refusal(CorruptSnapshotError("why")) == b"\xffwhy"
+    assert decode_frame_header(bytes.fromhex("00400000 00000002 03")) == (4 << 20, 2, 3)
+    with pytest.raises(PeerProtocolError):
+        decode_frame_header(bytes.fromhex("00400001 00000002 03"))
+    assert decode_chunk(encode_chunk_header(1, 0))[:2] == (1, 0), "the chunk of an empty file"
+    assert MAX_FILES == 65_536

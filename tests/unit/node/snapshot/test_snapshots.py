@@ -13,21 +13,27 @@ from typing import Any
 
 import pytest
 
+from rusd.mvcc.store.backend import get
+from rusd.mvcc.store.metadata import DURABLE_LOG_POSITION_ROW, TOTALS_ROW
 from rusd.node.recovery import recover
 from rusd.node.snapshot import channel, protocol
 from rusd.node.snapshot.channel import SnapshotChannel
 from rusd.node.snapshot.limits import SnapshotLimits, SnapshotRateLimiter
 from rusd.node.snapshot.protocol import SnapshotFrame, encode_frame_header
-from rusd.node.snapshot.staging import StagedSnapshot, StagingDir
+from rusd.node.snapshot.staging import UNCONFIRMED_FILE, StagedSnapshot, StagingDir
 from rusd.pb.rpc_pb2 import NOSPACE, AlarmRequest
+from rusd.raft.history import EPOCH_ID_BYTES, Epoch
 from rusd.raft.message import Entry, Snapshot
 from rusd.runtime import syscalls
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.runtime.log import Logger
 from rusd.statemachine.entry import RequestKind
+from rusd.statemachine.epochs import epoch_row
 from rusd.statemachine.feature_level import feature_level_row
 from rusd.statemachine.lessor import Lessor
-from rusd.storage.engine import Engine
+from rusd.statemachine.membership import Membership
+from rusd.storage.datadir import current_database
+from rusd.storage.engine import Engine, open_state_table
 from rusd.storage.wal import Wal
 from tests.support.crash_injection import run_until_crash
 from tests.support.files import copy_consistently
@@ -36,6 +42,7 @@ from tests.support.inprocess_member import WAIT_TIMEOUT_S, until
 from tests.support.limits import SMALL_WAL
 from tests.support.mvcc.release import release_backend
 from tests.support.node.snapshot.transferring import (
+    RECEIVER,
     SENDER,
     SnapshotPeer,
     snapshot_pair,
@@ -430,3 +437,46 @@ async def test_discarded_snapshot_leaves_no_files(tmp_path: Path) -> None:
         (await transfer_snapshot(sender, receiver)).discard()
         await until(lambda: receiver.directory_names() == {"keyspace"}, "its files are deleted")
         assert receiver.applied_index == 0
+
+
+async def test_received_database_becomes_the_receivers_own(tmp_path: Path) -> None:
+    async with snapshot_pair(tmp_path) as (sender, receiver):
+        epoch = Epoch(1, b"e" * EPOCH_ID_BYTES)
+        keyspace = sender.applier.keyspace
+        keyspace.set_state_row(*epoch_row(epoch))
+        keyspace.set_state_row(DURABLE_LOG_POSITION_ROW, bytes(16))
+        sender.fill(3)
+        receiver.fill(1)
+        previous_revisions: list[int] = []
+        receiver.receiver.on_swap.append(previous_revisions.append)
+        sender.sender.send(sender.message())
+        assert await sender.wait_for_report()
+        message, staged = receiver.arrived.pop()
+        assert (message.epoch, staged.snapshot.epochs) == (epoch.id, (epoch,))
+        assert (tmp_path / "member/FORMAT").exists()
+        (name,) = receiver.directory_names() - {"keyspace"}
+        assert (receiver.directory / name / UNCONFIRMED_FILE).exists()
+        with open_state_table(receiver.directory / name) as state:  # what a crash would leave
+            membership = Membership.load(state)
+            assert get(state, DURABLE_LOG_POSITION_ROW) is None
+        assert membership is not None
+        assert membership.local_id == RECEIVER
+        staged.install(receiver.wal)
+        assert (current_database(receiver.directory).name, receiver.wal.first_index) == (
+            name,
+            sender.applied_index + 1,
+        )
+        staged.swap()
+        assert (previous_revisions, receiver.engine.path.name) == ([2], name)
+
+
+async def test_snapshot_whose_totals_do_not_match_is_rejected_as_corrupt(tmp_path: Path) -> None:
+    async with snapshot_pair(tmp_path) as (sender, receiver):
+        reports: list[None] = []
+        sender.sender.on_corrupt.append(lambda: reports.append(None))
+        sender.fill(1)
+        sender.engine.tables.state[TOTALS_ROW] = bytes(24)
+        sender.sender.send(sender.message())
+        assert not await sender.wait_for_report()
+        assert len(reports) == 1
+        await until(lambda: receiver.directory_names() == {"keyspace"}, "nothing of it is left")

@@ -1,12 +1,15 @@
 """Tests that staging accepts only complete, unmodified files from the snapshot's manifest."""
 
 import errno
+import os
+import stat
 from pathlib import Path
 from unittest.mock import patch
 from zlib import crc32
 
 import pytest
 
+from rusd.node.environment import Environment
 from rusd.node.snapshot.protocol import FileInfo, SnapshotError
 from rusd.node.snapshot.staging import StagingDir
 from rusd.peers.errors import PeerProtocolError
@@ -99,3 +102,62 @@ def test_invalid_chunk_raises_protocol_error(
     write_chunk(staging, 0, 0, b"0123")
     with pytest.raises(PeerProtocolError):
         write_chunk(staging, number, offset, data)
+
+
+def test_chunk_must_continue_the_file_that_is_open(staging: StagingDir) -> None:
+    for before, chunk in (
+        ((1, 0, b"na"), (0, 2, b"x")),
+        ((1, 2, b"me"), (1, 4, b"")),
+        ((1, 0, b"na"), (1, 2, b"mes")),
+    ):
+        write_chunk(staging, *before)
+        with pytest.raises(PeerProtocolError):
+            write_chunk(staging, *chunk)
+    assert staging.begin(FILES) == [], "a file that was started again is incomplete"
+    with pytest.raises(PeerProtocolError):
+        write_chunk(staging, 1, 2, b"me")
+
+
+def test_finished_files_are_private_durable_and_closed(staging: StagingDir) -> None:
+    synced: list[int] = []
+    write = os.write
+    with (
+        patch("os.write", lambda descriptor, data: write(descriptor, data[:3])),
+        patch("os.open", wraps=os.open) as opened,
+        patch("os.close", wraps=os.close) as closed,
+        patch("rusd.runtime.syscalls.sync", lambda fd: synced.append(os.fstat(fd).st_ino)),
+    ):
+        write_chunk(staging, 0, 0, b"abandoned")
+        for number, content in enumerate(CONTENT):
+            write_chunk(staging, number, 0, content)
+        staging.finish(CHECKSUMS)
+    paths = [*(staging.directory / file.name for file in FILES), staging.directory]
+    assert [path.read_bytes() for path in paths[:-1]] == CONTENT
+    assert [stat.S_IMODE(path.stat().st_mode) for path in paths] == [0o600] * 3 + [0o700]
+    assert synced == [path.stat().st_ino for path in paths]
+    assert closed.call_count == opened.call_count
+
+
+def test_large_file_is_synced_as_it_arrives_and_few_syncs_are_pending(staging: StagingDir) -> None:
+    chunk = bytes(2 << 20)
+    staging.begin([FileInfo("1.sst", 5 * len(chunk)), *FILES])
+    with patch("rusd.runtime.syscalls.sync_data", side_effect=[None, OSError]) as sync_data:
+        for count in range(4):
+            write_chunk(staging, 0, count * len(chunk), chunk)
+        for number, content in enumerate(CONTENT, 1):
+            write_chunk(staging, number, 0, content)
+        with pytest.raises(OSError, match=r"^$"):
+            write_chunk(staging, 3, 0, b"")
+    assert sync_data.call_count == 2
+
+
+def test_missing_files_must_leave_free_disk_space(tmp_path: Path) -> None:
+    free = (64 << 20) + 14
+    staging = StagingDir(tmp_path, 77, Environment(disk_space=lambda _: (free, 1 << 40)))
+    staging.begin(FILES)
+    write_chunk(staging, 1, 0, b"name")
+    free -= 4
+    staging.begin(FILES)
+    free -= 1
+    with pytest.raises(SnapshotError, match="10 bytes needed"):
+        staging.begin(FILES)
