@@ -300,8 +300,10 @@ async def test_unconfirmed_reads_go_to_the_new_leader_at_once(tmp_path: Path) ->
         follower.confirm(request=0)
         await start_round(follower, "c")
         assert follower.outcomes == [("a", None)]
-        follower.heartbeat(leader=3)
-        assert [(at, each.to) for at, each in follower.requests[2:]] == [(3 / 16, 3)]
+        for leader in 3, 2:
+            follower.lose_leader()
+            follower.heartbeat(leader=leader)
+        assert [(at, each.to) for at, each in follower.requests[2:]] == [(3 / 16, 3), (3 / 16, 2)]
         follower.confirm()
         await asyncio.sleep(3)
         assert follower.outcomes == [(name, None) for name in "abc"]
@@ -323,6 +325,16 @@ async def test_divergence_fails_each_pending_read_once(tmp_path: Path) -> None:
             await follower.batcher.catch_up()
 
 
+@in_virtual_time
+async def test_read_that_waits_for_a_leader_fails_soon_after_a_divergence(tmp_path: Path) -> None:
+    with reading_follower(tmp_path) as follower:
+        follower.lose_leader()
+        await start_round(follower, "a")
+        follower.replica.raw.stop(Divergence(1, 2, 1, is_loss=True))
+        await asyncio.sleep(0.5)
+        assert follower.outcomes == [("a", DivergedError)]
+
+
 @pytest.mark.parametrize("is_committed_first", [True, False])
 @in_virtual_time
 async def test_keyless_read_overtakes_only_stalled_writes_of_keys(
@@ -340,6 +352,7 @@ async def test_keyless_read_overtakes_only_stalled_writes_of_keys(
         assert follower.outcomes == [("keyless", None)] * is_committed_first
         follower.heartbeat(4)
         await asyncio.sleep(0.25)
+        assert follower.outcomes == [("keyless", None)]
         follower.batcher.wait(reused)
         await start_round(follower)
         follower.confirm(3)

@@ -82,6 +82,10 @@ def test_truncated_payloads_are_rejected() -> None:
     for end in set(range(len(OFFER))) - ends:
         with pytest.raises(PeerProtocolError):
             decode_manifest(OFFER[:end])
+    with pytest.raises(PeerProtocolError):  # the rest of the name is a valid one
+        decode_manifest(
+            encode_manifest(SnapshotManifest(MESSAGE, [FileInfo("MANIFEST-77", 1)]))[:-1]
+        )
     for data in (b"123456789", b"x"):
         for decode in (decode_checksums, decode_chunk):
             with pytest.raises(PeerProtocolError):

@@ -29,7 +29,7 @@ def refusal(text: str) -> list[tuple[int, bytes]]:
 class Receiving:
     """A receiver, to which the test offers a checkpoint of that member's own database."""
 
-    def __init__(self, peer: SnapshotPeer) -> None:
+    def __init__(self, peer: SnapshotPeer, stall_timeout_s: float) -> None:
         self.peer = peer
         checkpoint = peer.directory / "keyspace-leftover"
         peer.engine.checkpoint(checkpoint)
@@ -48,7 +48,7 @@ class Receiving:
             is_wanted=lambda _: True,
             on_received=lambda message, staged: peer.arrived.append((message, staged)),
             log=Logger(outputs=()),
-            limits=SnapshotLimits(stall_timeout_s=3600),
+            limits=SnapshotLimits(stall_timeout_s=stall_timeout_s),
             environment=self.environment,
         )
         assert not checkpoint.exists()
@@ -96,11 +96,11 @@ class Receiving:
 
 
 @asynccontextmanager
-async def receiving(directory: Path) -> AsyncIterator[Receiving]:
+async def receiving(directory: Path, stall_timeout_s: float = 3600) -> AsyncIterator[Receiving]:
     """Checks at the end that no task or thread pool is left."""
     async with snapshot_peer(directory, SENDER) as peer:
         peer.fill(1)
-        member = Receiving(peer)
+        member = Receiving(peer, stall_timeout_s)
         try:
             yield member
         finally:
@@ -136,6 +136,14 @@ async def test_offer_after_stop_is_refused(tmp_path: Path) -> None:
         frames = await (await member.offer(member.peer.message())).receive_rest()
         await member.tasks[0]
         assert frames == refusal("the receiver does not need the snapshot")
+
+
+async def test_silent_connection_times_out(tmp_path: Path) -> None:
+    async with receiving(tmp_path, stall_timeout_s=0.001) as member:
+        (reader, writer), remote = await connect()
+        await asyncio.wait_for(member.receiver.receive(SENDER, reader, writer), WAIT_TIMEOUT_S / 2)
+        writer.close()
+        assert (await remote.receive_rest(), member.stats) == (refusal(""), (0, 0, 1))
 
 
 async def test_failed_transfer_resumes_with_the_files_that_are_intact(tmp_path: Path) -> None:

@@ -58,6 +58,13 @@ class Sending:
             environment=self.environment,
         )
         self.sender.on_corrupt.append(lambda: pytest.fail("the data is intact"))
+        self.message = peer.message()
+        self.tasks: list[asyncio.Task[Any]] = []
+
+    def send(self, term: int = 3) -> None:
+        others = asyncio.all_tasks()
+        self.sender.send(replace(self.message, term=term))
+        self.tasks += asyncio.all_tasks() - others
 
     def _checkpoint(self, path: Path) -> None:
         self.peer.engine.checkpoint(path)
@@ -100,7 +107,7 @@ async def sending(directory: Path, limits: SnapshotLimits = LIMITS) -> AsyncIter
         finally:
             await asyncio.wait_for(member.sender.stop(), WAIT_TIMEOUT_S)
         assert (member.connections, peer.reports, member.environment.open_pools) == ([], [], [])
-        assert member.stats[0] == 0
+        assert [task for task in member.tasks if not task.cancelled() and task.exception()] == []
         await until(lambda: peer.directory_names() == {"keyspace"}, "no checkpoint is left")
 
 
@@ -112,7 +119,7 @@ async def test_sender_sends_only_the_files_that_the_receiver_lacks(tmp_path: Pat
         member.sender.on_sent.append(sent.append)
         loop = asyncio.get_running_loop()
         started_at = loop.time()
-        member.sender.send(member.peer.message())
+        member.send()
         remote, manifest = await member.accept()
         assert member.stats == (1, 0, 0)
         assert "999999.sst" not in dict(manifest.files)
@@ -150,7 +157,7 @@ async def test_any_kind_of_client_request_throttles_the_transfer(tmp_path: Path)
 
         member.after_sleep = serve_clients
         member.sender.is_wanted = lambda _: len(member.sleeps_s) < 6
-        member.sender.send(member.peer.message())
+        member.send()
         remote, _ = await member.accept()
         remote.send(SnapshotFrame.HAVE)
         frames = await remote.receive_rest()
@@ -163,7 +170,7 @@ async def test_any_kind_of_client_request_throttles_the_transfer(tmp_path: Path)
 
 async def test_transfer_ends_if_a_file_is_shorter_than_announced(tmp_path: Path) -> None:
     async with sending(tmp_path) as member:
-        member.sender.send(member.peer.message())
+        member.send()
         remote, _ = await member.accept()
         (member.checkpoints[0] / EXTRA_FILE).write_bytes(b"")
         remote.send(SnapshotFrame.HAVE)
@@ -181,7 +188,7 @@ async def test_broken_connection_is_retried_while_the_snapshot_is_wanted(tmp_pat
             assert await remote.receive_rest() == []
 
         for attempts, is_wanted in (2, True), (1, False), (0, False):
-            member.sender.send(member.peer.message())
+            member.send()
             for _ in range(attempts):
                 await break_connection(is_wanted)
             assert not await member.peer.wait_for_report()
@@ -192,20 +199,20 @@ async def test_broken_connection_is_retried_while_the_snapshot_is_wanted(tmp_pat
 async def test_later_term_replaces_the_transfer_and_stop_cancels_it(tmp_path: Path) -> None:
     """Neither is reported: the core would take the first report for that of the second transfer."""
     async with sending(tmp_path) as member:
-        member.sender.send(member.peer.message(term=3))
+        member.send(term=3)
         first, _ = await member.accept()
-        member.sender.send(member.peer.message(term=4))
+        member.send(term=4)
         assert await first.receive_rest() == []
         second, manifest = await member.accept()
         assert (manifest.message.term, member.stats) == (4, (1, 0, 0))
-    member.sender.send(replace(manifest.message, term=5))
+    member.send(term=5)
     assert await second.receive_rest() == []
-    assert (member.stats, member.peer.reports) == ((0, 0, 0), [])
+    assert ([task.cancelled() for task in member.tasks], member.stats) == ([True] * 2, (0, 0, 0))
 
 
 async def test_stop_interrupts_the_delay_before_a_retry(tmp_path: Path) -> None:
     async with sending(tmp_path) as member:
-        member.sender.send(member.peer.message())
+        member.send()
         remote, _ = await member.accept()
         member.sender.is_wanted = is_wanted = Mock()
         remote.send(SnapshotFrame.PIECE)
@@ -226,7 +233,7 @@ async def test_checkpoint_that_is_created_after_stop_is_removed(
                 shutil.rmtree(path)
 
         member.after_checkpoint = finish_late
-        member.sender.send(member.peer.message())
+        member.send()
         await until(lambda: member.checkpoints, "the checkpoint is being created")
         asyncio.get_running_loop().call_soon(stopped.set)
 
@@ -235,6 +242,6 @@ async def test_member_that_stays_within_an_entry_fails_the_transfer(tmp_path: Pa
     async with sending(tmp_path) as member:
         member.peer.applier.set_partial_progress(member.peer.applied_index + 1, 2)
         member.peer.applier.keyspace.write()
-        member.sender.send(member.peer.message())
+        member.send()
         assert not await member.peer.wait_for_report()
         assert member.stats == (0, 0, 1)

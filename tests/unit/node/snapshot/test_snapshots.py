@@ -168,9 +168,12 @@ async def test_snapshot_of_an_unsupported_feature_level_is_rejected(tmp_path: Pa
     async with snapshot_pair(tmp_path) as (sender, receiver):
         sender.applier.keyspace.set_state_row(*feature_level_row(MAX_FEATURE_LEVEL + 1))
         sender.fill(1)
+        corruptions: list[None] = []
+        sender.sender.on_corrupt.append(lambda: corruptions.append(None))
         sender.sender.send(sender.message())
         assert not await sender.wait_for_report()
-        assert not receiver.arrived
+        assert (receiver.arrived, corruptions) == ([], [])
+        await until(lambda: receiver.directory_names() == {"keyspace"}, "nothing of it is left")
 
 
 @pytest.mark.parametrize("is_member", [True, False])

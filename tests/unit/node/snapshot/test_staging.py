@@ -11,7 +11,7 @@ import pytest
 
 from rusd.node.environment import Environment
 from rusd.node.snapshot.protocol import FileInfo, SnapshotError
-from rusd.node.snapshot.staging import StagingDir
+from rusd.node.snapshot.staging import StagingDir, remove_database
 from rusd.peers.errors import PeerProtocolError
 
 FILES = [FileInfo("000012.sst", 10), FileInfo("CURRENT", 4), FileInfo("MANIFEST-000011", 0)]
@@ -120,10 +120,17 @@ def test_chunk_must_continue_the_file_that_is_open(staging: StagingDir) -> None:
 
 def test_finished_files_are_private_durable_and_closed(staging: StagingDir) -> None:
     synced: list[int] = []
+    opened: list[int] = []
     write = os.write
+    open_file = os.open
+
+    def record_open(path: Path, flags: int, mode: int = 0o777) -> int:
+        opened.append(open_file(path, flags, mode))
+        return opened[-1]
+
     with (
         patch("os.write", lambda descriptor, data: write(descriptor, data[:3])),
-        patch("os.open", wraps=os.open) as opened,
+        patch("os.open", record_open),
         patch("os.close", wraps=os.close) as closed,
         patch("rusd.runtime.syscalls.sync", lambda fd: synced.append(os.fstat(fd).st_ino)),
     ):
@@ -135,7 +142,7 @@ def test_finished_files_are_private_durable_and_closed(staging: StagingDir) -> N
     assert [path.read_bytes() for path in paths[:-1]] == CONTENT
     assert [stat.S_IMODE(path.stat().st_mode) for path in paths] == [0o600] * 3 + [0o700]
     assert synced == [path.stat().st_ino for path in paths]
-    assert closed.call_count == opened.call_count
+    assert sorted(call.args[0] for call in closed.call_args_list) == sorted(opened)
 
 
 def test_large_file_is_synced_as_it_arrives_and_few_syncs_are_pending(staging: StagingDir) -> None:
@@ -161,3 +168,9 @@ def test_missing_files_must_leave_free_disk_space(tmp_path: Path) -> None:
     free -= 1
     with pytest.raises(SnapshotError, match="10 bytes needed"):
         staging.begin(FILES)
+
+
+def test_removal_deletes_the_directory_with_foreign_files(staging: StagingDir) -> None:
+    (staging.directory / "foreign").touch()
+    assert remove_database(staging.directory)
+    assert not staging.directory.exists()
