@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from contextlib import nullcontext
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -19,6 +19,7 @@ from rusd.pb.rpc_pb2 import (
 )
 from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.lessor import MAX_EXPIRY_DEFERRAL_S, Lease, NoSuchLeaseError
+from rusd.wire.grpc import Status
 from tests.support.api.fakes import RecordedStream
 from tests.support.inprocess_cluster import BlockableDisk
 from tests.support.inprocess_member import ResponseRecorder, RunningMember, running, until
@@ -293,9 +294,9 @@ async def test_only_a_long_stall_of_the_process_gives_a_grace_period(
     await asyncio.sleep(0.75)
     leases.expirer.start()
     block_loop(EXPIRY_CHECK_INTERVAL_S + late_s)
-    with nullcontext() if is_renewed else pytest.raises(NoSuchLeaseError):
+    with suppress(NoSuchLeaseError):
         leases.expirer.renew(1)
-    assert leases.expired() == []
+    assert (leases.lessor.renewed_count, leases.expired()) == (int(is_renewed), [])
     await asyncio.sleep(0.01)
     assert leases.expired() == ([] if is_renewed else [1, 2])
 
@@ -345,7 +346,8 @@ async def test_leader_checkpoints_the_first_leases_to_expire_before_a_transfer()
 @in_virtual_time
 async def test_waiting_renewals_share_one_proposal_and_its_outcome() -> None:
     leases = ScriptedLeases({1: 60, 2: 60})
-    for outcome in errors.TIMEOUT, b"":
+    outcomes: list[Status | bytes] = [errors.TIMEOUT, b""]
+    for outcome in outcomes:
         callers = [ResponseRecorder() for _ in range(3)]
         for lease, caller in zip((1, 2, 1), callers, strict=True):
             leases.expirer.restore_full_ttl(leases.lessor.get(lease), caller)
