@@ -1,7 +1,7 @@
 """The reasons for a leader transfer form one order."""
 
 from graphlib import TopologicalSorter
-from itertools import product
+from itertools import pairwise, product
 from math import inf
 
 import pytest
@@ -70,7 +70,7 @@ def test_most_important_difference_decides(
 def test_rank_puts_disqualified_voters_last() -> None:
     problems = (TransferReason.ARCHIVE_ERRORS, TransferReason.CORRUPTION, TransferReason.DISK_STALL)
     ranked = [Fitness(priority=1), Fitness(), Fitness(stalled_links=1), *map(having, problems)]
-    assert sorted(ranked[::-1], key=lambda each: each.rank) == ranked
+    assert all(better.rank < worse.rank for better, worse in pairwise(ranked))
 
 
 @pytest.mark.parametrize(
