@@ -131,6 +131,8 @@ class SnapshotReceiver:
             kind, payload = await protocol.read_frame(reader)
         if kind != protocol.SnapshotFrame.OFFER:
             raise PeerProtocolError(f"unexpected snapshot frame of kind {kind}")
+        if self._stopped:
+            raise protocol.SnapshotError("the receiver is stopping")
         # Decode on a thread, because a manifest may list many files.
         manifest = await self._run_in_thread(partial(protocol.decode_manifest, payload))
         message = manifest.message
@@ -263,8 +265,11 @@ class SnapshotReceiver:
     def _discard_when_prepared(
         self, directory: Path, preparing: "asyncio.Future[StagedKeyspace]"
     ) -> None:
-        if preparing.exception() is None:
+        if (error := preparing.exception()) is None:
             self._schedule_removal(preparing.result(), directory)
+        elif not self._stopped:
+            error.__traceback__ = None  # its frames keep the database open
+            self._tasks.start(self._remove(directory))
 
     def _schedule_removal(self, prepared: StagedKeyspace, directory: Path) -> None:
         if not self._stopped:  # the next start removes it

@@ -129,13 +129,12 @@ async def test_invalid_offer_is_refused(tmp_path: Path) -> None:
         await stopping[0]
 
 
-@pytest.mark.xfail(strict=True, raises=RuntimeError, reason="its threads are shut down")
 async def test_offer_after_stop_is_refused(tmp_path: Path) -> None:
     async with receiving(tmp_path) as member:
         await member.stop()
         frames = await (await member.offer(member.peer.message())).receive_rest()
         await member.tasks[0]
-        assert frames == refusal("the receiver does not need the snapshot")
+        assert frames == refusal("the receiver is stopping")
 
 
 async def test_silent_connection_times_out(tmp_path: Path) -> None:
@@ -182,14 +181,7 @@ async def test_newest_connection_of_the_highest_term_wins_until_stop(tmp_path: P
         assert [task.cancelled() for task in member.tasks] == [True, False, True]
 
 
-@pytest.mark.parametrize(
-    "index_error",
-    [
-        0,
-        pytest.param(1, marks=pytest.mark.xfail(strict=True, reason="it stays until the restart")),
-    ],
-    ids=["valid", "invalid"],
-)
+@pytest.mark.parametrize("index_error", [0, 1], ids=["valid", "invalid"])
 async def test_snapshot_that_is_cancelled_during_verification_is_removed(
     tmp_path: Path, index_error: int
 ) -> None:
@@ -199,8 +191,7 @@ async def test_snapshot_that_is_cancelled_during_verification_is_removed(
         remote = await member.begin(replace(member.peer.message(), snapshot=Snapshot(index, 1)))
         assert await member.finish(remote) == []
         assert (member.tasks[0].cancelled(), member.peer.arrived) == (True, [])
-        async with asyncio.timeout(0.2 if index_error else WAIT_TIMEOUT_S):
-            await until(lambda: member.peer.directory_names() == {"keyspace"}, "it is removed")
+        await until(lambda: member.peer.directory_names() == {"keyspace"}, "it is removed")
 
 
 async def test_removal_of_a_database_with_a_reader_is_retried_until_stop(tmp_path: Path) -> None:
