@@ -6,6 +6,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,7 @@ from rocksdict import Options, Rdict
 from rusd.mvcc.store import backend
 from rusd.mvcc.store.backend import Cursor, get, scan, scan_values
 from rusd.mvcc.store.errors import BackendIOError, CorruptBackendError
+from tests.support.mvcc.modelled_store import ModelledStore
 from tests.support.storage.corruption import failing_reads
 
 FIRST_SCAN_SCRIPT = """
@@ -204,3 +206,70 @@ def test_scan_is_isolated_from_later_writes(tmp_path: Path) -> None:
     assert [key for key, _ in found] == [b"b", b"c"]
     assert [key for key, _ in scan(table, b"", None)] == [b"a", b"b", b"d"]
     table.close()
+
+
+def test_scans_and_cursors_respect_their_bounds(tmp_path: Path) -> None:
+    table = Rdict(str(tmp_path), Options(raw_mode=True))
+    rows = [(key, key.upper()) for key in (b"a", b"b/", b"b/\xff", b"b0", b"c", b"d", b"e")]
+    for key, value in rows:
+        table.put(key, value)
+    assert list(backend.scan_prefix(table, b"b/")) == rows[1:3]
+    assert list(backend.scan_reverse(table, b"b0", b"d")) == rows[5:2:-1]
+    for count in None, 2:
+        assert list(scan_values(table, b"c", b"e", count)) == [b"C", b"D"]
+    cursor = Cursor(table, b"b", b"e")
+    targets = b"a", b"b/", b"b/\0", b"cc", b"dd", b"z"
+    assert list(map(cursor.advance, targets)) == [b"b/", b"b/", b"b/\xff", b"d", None, None]
+    assert list(map(cursor.require, (b"a", b"b/", b"c"))) == [b"A", b"B/", b"C"]
+    assert cursor.key() == b"d"
+    with pytest.raises(CorruptBackendError, match="lacks the row 62"):
+        cursor.require(b"b")
+    assert Cursor(table, None, None).key() is None
+    del cursor
+    table.close()
+
+
+def test_row_is_in_memory_once_it_has_been_read_or_written(table: Rdict) -> None:
+    assert not backend.is_in_memory(table, KEYS[0])
+    get(table, KEYS[0])
+    table.put(KEYS[500], b"")
+    table.delete(KEYS[900])
+    assert all(backend.is_in_memory(table, KEYS[number]) for number in (0, 500, 900))
+
+
+@pytest.mark.parametrize(
+    ("status", "expected"),
+    [
+        ("Corruption: bad block", CorruptBackendError),
+        ("Corruption: IO error: No such file or directory", CorruptBackendError),
+        ("Corruption: IO error: Too many open files", BackendIOError),
+        ("IO error: No such file or directory", BackendIOError),
+    ],
+)
+def test_status_is_corruption_only_if_the_data_is_wrong(
+    status: str, expected: type[Exception]
+) -> None:
+    error = backend.translate_error(Exception(status), "open: ")
+    assert (type(error), str(error)) == (expected, "open: " + status)
+    other = MemoryError(status)
+    assert backend.translate_error(other) is other
+
+
+def test_writes_bypass_the_wal_of_rocksdb_and_report_a_stall(store: ModelledStore) -> None:
+    store.put(b"a")
+    assert not store.backend.is_write_stalled()
+    assert not any(log.stat().st_size for log in store.harness.engine.path.glob("*.log"))
+    store.harness.engine.flush()
+    latest = store.backend.latest
+    latest.set_options({"level0_slowdown_writes_trigger": "1", "level0_stop_writes_trigger": "1"})
+    is_stalled = store.backend.is_write_stalled()
+    latest.set_options({"level0_slowdown_writes_trigger": "9", "level0_stop_writes_trigger": "9"})
+    assert is_stalled
+
+
+def test_write_to_a_closed_database_raises(store: ModelledStore, tmp_path: Path) -> None:
+    closed = replace(store.backend, state=Rdict(str(tmp_path), Options(raw_mode=True)))
+    closed.state.close()
+    for write in closed.is_write_stalled, lambda: closed.write(backend.new_batch()):
+        with pytest.raises(BackendIOError, match="closed"):
+            write()

@@ -3,13 +3,25 @@
 from collections.abc import Iterator
 from contextlib import closing
 from itertools import permutations, product
+from random import Random
 from typing import Any
 
 import pytest
 
+from rusd.mvcc.store import historical_view
+from rusd.mvcc.store.backend import scan
+from rusd.mvcc.store.encoding import REVISION_BYTES
+from rusd.mvcc.store.errors import CompactedError
+from rusd.mvcc.store.historical_view import open_historical_view
+from rusd.mvcc.store.keyspace import Keyspace
+from rusd.mvcc.store.read_view import keys_only_kv, without_value
+from rusd.pb.kv_pb2 import Event
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest
+from rusd.runtime.steps import run_to_completion
 from tests.support.mvcc.keyspace_harness import KeyspaceHarness, fresh_directory
 from tests.support.mvcc.model import KeyspaceModel
+from tests.support.mvcc.modelled_store import KEYS, ModelledStore, numbered
+from tests.support.mvcc.slow_disk import TickingClock
 from tests.support.prefix_quota_requests import put
 
 LEASE = 7
@@ -59,3 +71,134 @@ def test_page_matches_model_whichever_page_was_counted_before(pair: Pair) -> Non
         for start in starts:
             request = RangeRequest(key=start, range_end=b"z", revision=revision, limit=2)
             assert harness.execute(request) == model.range(request), (starts, request)
+
+
+@pytest.fixture
+def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(historical_view, "_ROWS_PER_CHECK", 3)
+    monkeypatch.setattr(historical_view, "_KEYS_PER_PART", 3)
+
+
+def check_view(
+    keyspace: Keyspace, start: bytes, end: bytes | None, revision: int, kvs: list[bytes], form: int
+) -> None:
+    """Checks a view's count, and its keys in one of the three forms in which it can be read."""
+    view = run_to_completion(open_historical_view(keyspace, start, end, revision))
+    if form == 0:
+        found = list(filter(None, view.encoded_kvs()))
+    elif form == 1:
+        found = list(filter(None, view.keys_only_kvs()))
+    else:
+        found = [keys_only_kv(*row) for rows in view.row_batches() for row in rows]
+    expected = list(map(without_value, kvs)) if form else kvs
+    assert (view.count, found) == (len(kvs), expected), (start, end, revision)
+
+
+def check_random_views(store: ModelledStore, rng: Random) -> None:
+    """Reads single keys, and two ranges with the same end, at every earlier revision."""
+    for revision in range(1, store.model.revision):
+        end = rng.choice((None, None, *KEYS[5:]))
+        ranges = [(key, end) for key in rng.choices(KEYS[:6], k=2)]
+        for bounds in *ranges, *((key, key + b"\0") for key in rng.sample(KEYS, 2)):
+            kvs = store.kvs(*bounds, revision)
+            check_view(store.keyspace, *bounds, revision, kvs, rng.randrange(3))
+
+
+@pytest.mark.usefixtures("small_steps")
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_views_of_a_random_history_match_model(store: ModelledStore, is_restored: bool) -> None:
+    """A restore stores only the revision of each replaced version."""
+    rng = Random(is_restored)
+    store.change_randomly(rng, times=45)
+    for row, meta in scan(store.backend.history, b"", None) if is_restored else ():
+        store.backend.history.put(row, meta[:REVISION_BYTES])
+    check_random_views(store, rng)
+
+
+def test_count_by_later_events_matches_model(store: ModelledStore) -> None:
+    """A range is counted by the later events if they are at most four."""
+    rng = Random(1)
+    for _ in range(50):
+        revision = store.model.revision
+        store.change_randomly(rng)
+        run_to_completion(store.keyspace.stage_delete(sorted(store.model.live)))
+        low, high = sorted(rng.sample(KEYS, 2))
+        for start, end in (b"", None), (low, high):
+            check_view(store.keyspace, start, end, revision, store.kvs(start, end, revision), 0)
+        store.keyspace.discard_staged_deletes()
+
+
+@pytest.mark.usefixtures("small_steps")
+@pytest.mark.parametrize("seed", range(2))
+def test_views_of_an_import_with_missing_records_match_model(
+    store: ModelledStore, seed: int
+) -> None:
+    """As in etcd, a key has its newest imported record, whatever its create revision says."""
+    rng = Random(seed)
+    store.change_randomly(rng, times=30)
+    model = store.model
+    events = [(row, Event.FromString(event)) for row, _, event in store.events()]
+    for table in store.backend.by_name().values():
+        table.delete_range(b"", b"\xff\xff")
+    store.keyspace = store.reloaded()
+    live = model.states[1].copy()
+    for row, event in events:
+        if rng.random() < 0.7 or row == events[-1][0]:
+            store.keyspace.import_record(row, event.kv, is_tombstone=event.type == Event.DELETE)
+            live[event.kv.key] = event.kv
+        model.states[event.kv.mod_revision] = {key: kv for key, kv in live.items() if kv.version}
+    store.keyspace.write()
+    store.keyspace = store.reloaded()
+    store.change_randomly(rng, times=8)
+    check_random_views(store, rng)
+
+
+def test_views_find_each_generation_of_recreated_keys(store: ModelledStore) -> None:
+    for _ in range(20):
+        store.put(b"a", b"b")
+        store.delete(b"a", b"b")
+    for revision in range(1, store.model.revision):
+        check_view(store.keyspace, b"", None, revision, store.kvs(revision=revision), 0)
+
+
+@pytest.mark.parametrize("later", ["created", "deleted", "deleted in bulk"])
+def test_view_pauses_while_it_passes_over_later_keys(
+    store: ModelledStore, monkeypatch: pytest.MonkeyPatch, later: str
+) -> None:
+    monkeypatch.setattr(historical_view, "_KEYS_PER_PART", 50)
+    keys = numbered(b"k", 200)
+    store.put(b"a", b"z")
+    store.put(*keys)
+    if later != "created":
+        store.delete(*keys, in_bulk=later == "deleted in bulk")
+    store.keyspace.now = TickingClock(1.0)
+    assert len(list(open_historical_view(store.keyspace, b"", None, 2))) >= 3 + 5
+    for form in range(3):
+        view = run_to_completion(open_historical_view(store.keyspace, b"", None, 2))
+        parts = (view.encoded_kvs, view.keys_only_kvs, view.row_batches)[form]()
+        assert sum(not part for part in parts) >= 2
+    store.keyspace.now = lambda: 0.0
+    assert not list(open_historical_view(store.keyspace, b"", b"zz", 2)), "there is time left"
+
+
+def test_next_page_is_counted_from_the_previous_one(store: ModelledStore) -> None:
+    store.put(*numbered(b"k", 200))
+    store.put(*numbered(b"k", 200))
+    store.keyspace.now = TickingClock(1.0)
+    starts = b"k100", b"k100", b"k199", b"k199"
+    steps = [len(list(open_historical_view(store.keyspace, key, None, 2))) for key in starts]
+    assert list(map(bool, steps)) == [True, False, True, False]
+    view = run_to_completion(open_historical_view(store.keyspace, b"", None, 2))
+    assert max(map(len, view.row_batches())) < 100
+
+
+def test_view_fails_if_its_revision_is_compacted_before_it_is_open(store: ModelledStore) -> None:
+    for _ in range(4):
+        store.put(*KEYS)
+    store.keyspace.now = TickingClock(1.0)
+    counting = open_historical_view(store.keyspace, b"", None, 2)
+    next(counting)
+    store.compact(4)
+    for steps in counting, open_historical_view(store.keyspace, b"a", b"a\0", 3):
+        with pytest.raises(CompactedError):
+            run_to_completion(steps)

@@ -2,7 +2,10 @@
 
 from pathlib import Path
 
-from rusd.mvcc.store.journal import JournalMark, StateChange, mark_at, read_journal
+import google_crc32c
+
+from rusd.mvcc.store.backend import scan_prefix
+from rusd.mvcc.store.journal import Journal, JournalMark, StateChange, mark_at, read_journal
 from rusd.mvcc.store.limits import KeyspaceLimits
 from rusd.node.environment import Environment
 from rusd.node.proposal import ProposalWaiter
@@ -10,6 +13,7 @@ from rusd.pb.rpc_pb2 import LeaseGrantRequest, LeaseRevokeRequest, PutRequest
 from rusd.statemachine.archive import SETTINGS_ROW, ArchiveUpdate
 from rusd.statemachine.entry import RequestKind
 from tests.support.inprocess_member import RunningMember, running
+from tests.support.mvcc.modelled_store import ModelledStore
 
 _SETTINGS = b"\x28\x01"
 """Archive settings without a URL, so that nothing is archived."""
@@ -80,3 +84,39 @@ async def test_journal_is_truncated(tmp_path: Path) -> None:
         for _ in range(40):
             await member.request(PutRequest(key=b"k"))
         assert 10 < len(journal_rows(member)) <= 14
+
+
+def test_journal_records_the_rows_that_a_restore_needs(store: ModelledStore) -> None:
+    keyspace = store.keyspace
+    state = store.backend.state
+    keyspace.journal = Journal(None, keyspace.limits)
+    keyspace.end_entry(1, 4, b"one")
+    store.put(b"a")
+    keyspace.journal = Journal(mark_at(state, 4), keyspace.limits)
+    rows = {b"auth/": b"", b"compacted": b"c", b"lease/": None, b"quota/": b"q", b"writer/": b"w"}
+    for name, row in *rows.items(), (b"other", b"o"):
+        keyspace.set_state_row(name, row)
+    keyspace.end_entry(1, 5, b"two")
+    keyspace.end_entry(1, 6, b"")
+    keyspace.write()
+    checksum = google_crc32c.value(b"onetwo")
+    changes = [StateChange(5, 3, name, row) for name, row in rows.items()]
+    assert list(read_journal(state, 4, 5)) == [*changes, JournalMark(5, 2, checksum)]
+    assert [mark_at(state, index) for index in (6, 7)] == [JournalMark(6, 2, checksum), None]
+    entry = b"journal/" + (5).to_bytes(8, "big")
+    stored = dict(scan_prefix(state, b"journal/"))
+    assert stored[entry + (3).to_bytes(8, "big") + b"quota/"] == b"\x01q"
+    assert stored[entry + b"\xff"] == (2).to_bytes(8, "big") + checksum.to_bytes(4, "big")
+    keyspace.clear_journal()
+    keyspace.write()
+    assert not list(scan_prefix(state, b"journal/"))
+
+
+def test_journal_drops_one_step_of_old_entries_at_a_time(store: ModelledStore) -> None:
+    keyspace = store.keyspace
+    keyspace.journal = Journal(None, KeyspaceLimits(journal_entries=6, journal_step_entries=4))
+    for index, oldest in enumerate([1] * 7 + [2] * 4 + [6] * 4 + [10], 1):
+        keyspace.end_entry(1, index, b"")
+        keyspace.write()
+        marks = read_journal(store.backend.state, 0, index)
+        assert [mark.entry for mark in marks] == list(range(oldest, index + 1))

@@ -1,6 +1,7 @@
 """The keyspace agrees with its model across all kinds of request, compactions and restarts."""
 
 import sys
+from collections.abc import Iterator
 from contextlib import closing
 from functools import partial
 from pathlib import Path
@@ -15,13 +16,24 @@ from rusd.mvcc.execution import ranges, txn_executor
 from rusd.mvcc.execution.ranges import read_range
 from rusd.mvcc.store import hashing, historical_view, key_history, key_usage, read_view
 from rusd.mvcc.store import state as state_module
-from rusd.mvcc.store.backend import scan_values
+from rusd.mvcc.store.backend import scan, scan_values
 from rusd.mvcc.store.bulk_delete import stage_tombstones
+from rusd.mvcc.store.change_capture import ChangeCapture
 from rusd.mvcc.store.compaction import compact_physically
-from rusd.mvcc.store.errors import CorruptBackendError, KeyspaceError
-from rusd.mvcc.store.keyspace import Keyspace
-from rusd.mvcc.store.metadata import DurableLogPosition
+from rusd.mvcc.store.encoding import NO_REVISION
+from rusd.mvcc.store.errors import (
+    BackendError,
+    CompactedError,
+    CorruptBackendError,
+    FutureRevisionError,
+    KeyspaceError,
+)
+from rusd.mvcc.store.events import Record, encode_tombstone, read_events
+from rusd.mvcc.store.keyspace import DISCARDED_CHANGES, Keyspace, newest_revision, oldest_revision
+from rusd.mvcc.store.metadata import ConsistentIndex, DurableLogPosition
 from rusd.mvcc.store.rows import KEY_META_BYTES
+from rusd.mvcc.store.state import KeyMeta
+from rusd.pb.kv_pb2 import Event, KeyValue
 from rusd.pb.rpc_pb2 import (
     Compare,
     DeleteRangeRequest,
@@ -31,6 +43,7 @@ from rusd.pb.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
+from rusd.runtime.replicated_rules import MAX_COPIED_BYTES
 from rusd.runtime.steps import Steps, run_to_completion
 from tests.support.limits import limits_with_rules
 from tests.support.mvcc import requests
@@ -44,6 +57,7 @@ from tests.support.mvcc.keyspace_harness import (
     sending_to,
 )
 from tests.support.mvcc.model import KeyspaceModel
+from tests.support.mvcc.modelled_store import ModelledStore, encoded, packed
 from tests.support.mvcc.requests import KEYS, LEASES, write_requests
 from tests.support.mvcc.slow_disk import TickingClock
 from tests.support.prefix_quota_requests import put, txn
@@ -608,3 +622,182 @@ def test_cleared_durable_log_position_stays_cleared_after_a_restart(tmp_path: Pa
             keyspace.set_durable_log_position(position)
             keyspace.write()
             assert Keyspace(keyspace.backend, keyspace.leases).durable_log_position == position
+
+
+def test_only_revisions_from_the_compacted_to_the_current_are_readable(
+    store: ModelledStore,
+) -> None:
+    for _ in range(3):
+        store.put(b"a")
+    store.compact(3)
+    for keyspace in store.keyspace, store.reloaded():
+        for revision in -1, 0, 3, 4:
+            keyspace.check_revision(revision)
+        for revision, error in (1, CompactedError), (2, CompactedError), (5, FutureRevisionError):
+            with pytest.raises(error):
+                keyspace.check_revision(revision)
+
+
+def test_each_new_revision_is_reported_with_its_changes(store: ModelledStore) -> None:
+    keyspace = store.keyspace
+    revisions: list[int] = []
+    keyspace.on_revision = lambda: revisions.append(keyspace.revision)
+    for keyspace.has_watchers in False, True:
+        store.put(b"a", b"b", b"c", b"a")
+        store.delete(b"b", b"c", in_bulk=True)
+        store.delete(b"a")
+        store.put()
+    with store.batch():
+        store.put(b"undone")
+        store.rollback()
+    txns = keyspace.undelivered_txns
+    assert revisions == [2, 3, 4, 5, 6, 7, 8]
+    assert (oldest_revision(txns), newest_revision(txns), len(txns)) == (5, 7, 3)
+    assert [change for _, changes in txns for change in changes] == [
+        (Event.FromString(event).kv.key, event, replaced)
+        for _, replaced, event in store.events()[7:]
+    ]
+
+
+def test_changes_for_watchers_are_discarded_once_an_entry_has_copied_too_much(
+    store: ModelledStore,
+) -> None:
+    keyspace = store.keyspace
+
+    def write_copies(size: int, *, ends_entry: bool) -> list[tuple[int, bool]]:
+        keyspace.state.pending.copied_bytes = size
+        keyspace.set_consistent_index(ConsistentIndex(requests=0 if ends_entry else 1))
+        store.put(b"a")
+        return [(at, each is DISCARDED_CHANGES) for at, each in keyspace.undelivered_txns]
+
+    assert write_copies(MAX_COPIED_BYTES + 1, ends_entry=True) == []
+    keyspace.has_watchers = True
+    assert write_copies(MAX_COPIED_BYTES, ends_entry=False) == [(3, False)]
+    assert write_copies(0, ends_entry=True) == [(3, False), (4, False)]
+    assert write_copies(MAX_COPIED_BYTES, ends_entry=False)[2:] == [(5, False)]
+    assert write_copies(1, ends_entry=False) == [(3, True)]
+    assert write_copies(0, ends_entry=True) == [(3, True)]
+
+
+def test_batch_has_room_up_to_its_limits_until_it_is_written(store: ModelledStore) -> None:
+    keyspace = store.keyspace
+    pending = keyspace.state.pending
+    keyspace.limits = limits_with_rules(max_small_request_keys=3)
+    with store.batch():
+        store.put(b"a")
+        assert [keyspace.has_room_for(count) for count in (2, 3)] == [True, False]
+    for visited, copied in (3, MAX_COPIED_BYTES), (4, 0), (0, MAX_COPIED_BYTES + 1):
+        pending.visited_keys += visited
+        pending.copied_bytes += copied
+        assert keyspace.has_room_for(3) == (visited == 3)
+        keyspace.write()
+
+
+@pytest.mark.interpreted
+def test_change_capture_gets_each_event_until_it_is_stopped(store: ModelledStore) -> None:
+    calls: list[object] = []
+
+    class Recorder(ChangeCapture):
+        def add_put(self, revision: int, packed_revision: bytes, encoded_kv: bytes) -> None:
+            calls.append((revision, packed_revision, encoded_kv))
+
+        def add_delete(self, revision: int, packed_revision: bytes, key: bytes) -> None:
+            calls.append((revision, packed_revision, key))
+
+        def add_bulk_delete(self, tombstones: Iterator[Record]) -> None:
+            calls.extend(tombstones)
+
+        def commit(self) -> None:
+            calls.append("commit")
+
+        def rollback(self) -> None:
+            calls.append("rollback")
+
+    capture = Recorder()
+    store.keyspace.start_capture(capture)
+    store.keyspace.stop_capture(Recorder())
+    store.put(b"a", b"b")
+    store.delete(b"a")
+    store.delete(b"b", in_bulk=True)
+    store.rollback()
+    store.keyspace.stop_capture(capture)
+    store.put(b"c")
+    assert calls == [
+        *((2, packed(2, sub), kv) for sub, kv in enumerate(store.kvs(revision=2))),
+        "commit",
+        (3, packed(3), b"a"),
+        "commit",
+        (packed(4), True, encode_tombstone(b"b")),
+        "commit",
+        "rollback",
+    ]
+
+
+def test_imported_records_keep_their_revisions_and_lose_unknown_leases(
+    store: ModelledStore,
+) -> None:
+    keyspace = store.keyspace
+    kvs = [
+        KeyValue(key=key, create_revision=3, mod_revision=9, version=4, value=b"v", lease=lease)
+        for key, lease in ((b"a", 7), (b"b", 99))
+    ]
+    for sub, kv in enumerate(kvs):
+        keyspace.import_record(packed(9, sub), kv, is_tombstone=False)
+    keyspace.import_record(packed(8), KeyValue(key=b"c"), is_tombstone=True)
+    keyspace.put(b"d", b"", 0)
+    keyspace.end_txn()
+    keyspace.advance_revision(10)
+    keyspace.write()
+    tombstone = Event(type=Event.DELETE, kv=KeyValue(key=b"c", mod_revision=8))
+    assert list(read_events(store.backend, 0, 9)) == [
+        (packed(8), NO_REVISION, tombstone.SerializeToString()),
+        *((packed(9, sub), NO_REVISION, encoded(kv)) for sub, kv in enumerate(kvs)),
+    ]
+    for each in keyspace, store.reloaded():
+        assert (each.revision, each.state.imported_revision) == (10, 9)
+        metas = [KeyMeta(9, 0, 3, 4, 7), KeyMeta(9, 1, 3, 4, 0), None, KeyMeta(10, 0, 10, 1, 0)]
+        assert list(map(each.meta, (b"a", b"b", b"c", b"d"))) == metas
+        assert [each.is_live(key) for key in (b"a", b"c")] == [True, False]
+
+
+def test_state_rows_and_consistent_index_are_stored_by_the_next_write(store: ModelledStore) -> None:
+    keyspace = store.keyspace
+    for name in b"x1", b"x2", b"x3", b"x4":
+        keyspace.set_state_row(name, name)
+    keyspace.set_state_row(b"x1", None)
+    keyspace.delete_state_rows(b"x2", b"x4")
+    keyspace.end_entry(2, 5, b"")
+    assert keyspace.has_unwritten_changes
+    store.put(b"a", size=500)
+    assert list(scan(store.backend.state, b"x", None)) == [(b"x4", b"x4")]
+    assert store.reloaded().consistent_index == ConsistentIndex(2, 5, 0)
+    assert keyspace.counters.puts == 1
+    assert 500 < keyspace.counters.written_bytes < 2000
+
+
+def test_load_reports_a_lost_key_or_lease_as_corruption(store: ModelledStore) -> None:
+    store.put(b"a", b"b", lease=7)
+    with pytest.raises(CorruptBackendError, match="lease 7 is missing"):
+        store.reloaded(leases=[-2])
+    store.backend.latest.delete(b"a")
+    with pytest.raises(CorruptBackendError, match="it has 1 keys"):
+        store.reloaded().verify_totals()
+
+
+def test_read_error_reaches_every_listener(store: ModelledStore) -> None:
+    errors: list[BackendError] = []
+    for _ in range(2):
+        store.keyspace.subscribe_to_read_errors(errors.append)
+    store.keyspace.report_read_error(error := BackendError())
+    assert errors == [error, error]
+
+
+def test_swapped_state_uses_the_same_disk_reader_and_can_be_freed(store: ModelledStore) -> None:
+    old = store.reloaded()
+    store.put(b"a", b"b")
+    new = store.reloaded()
+    old.swap_state(new)
+    assert (old.revision, new.revision, old.installed_snapshots) == (2, 1, 1)
+    assert old.state.disk is old.disk
+    old.free_index()
+    assert (old.key_count, list(old.state.index)) == (0, [])

@@ -1,10 +1,19 @@
-"""Prefix quotas on a real member: what they reject, and that their usage is exact."""
+"""Prefix quotas, alone and on a member: what they reject, and that their usage is exact."""
 
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pytest
 
+from rusd.mvcc.store.errors import PrefixQuotaExceededError
+from rusd.mvcc.store.prefix_quotas import (
+    PrefixQuotaAccount,
+    UsageChanges,
+    enforce_limits,
+    exceeds_limits,
+    format_prefix,
+)
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.quota_pb2 import PrefixQuota, QuotaDeleteRequest, QuotaListRequest
 from rusd.runtime import replicated_rules as rules
@@ -12,6 +21,7 @@ from rusd.runtime.replicated_rules import KeyCountRules
 from rusd.wire.grpc import Code, Status
 from tests.support.inprocess_member import RunningMember, running, until
 from tests.support.limits import limits_with_rules, with_rules
+from tests.support.mvcc.modelled_store import ModelledStore
 from tests.support.mvcc.prefix_quota_recount import recount, tracked_usage
 from tests.support.prefix_quota_requests import delete_prefix, if_exists, put, swap, txn
 
@@ -170,3 +180,101 @@ async def test_invalid_quota_changes_are_rejected(tmp_path: Path) -> None:
         many = [PrefixQuota(prefix=b"%d" % n, max_keys=1) for n in range(rules.MAX_QUOTAS + 1)]
         assert (await member.request_all(*many))[-1].code == Code.INVALID_ARGUMENT
         await accept(member, PrefixQuota(prefix=b"0", max_keys=2**64 - 1), put(b"0"))
+
+
+def test_usage_matches_a_recount_while_keys_are_counted_and_changed(store: ModelledStore) -> None:
+    keys = b"a a/ a// a//1 a/b a/b/ a/b/1 a/b/2 a/c/1 a/c/d/1 a0 b".split()
+    store.put(*keys)
+    quotas = store.keyspace.quotas
+    for prefix, each_child in (b"a/", False), (b"a/", True), (b"a/b/1", False), (b"", False):
+        quotas.set(PrefixQuota(prefix=prefix, each_child=each_child))
+    rng = Random(1)
+    for number in range(50):
+        if number % 4 == 1 and (account := quotas.next_uncounted()):
+            earlier = [each for each in quotas.accounts.values() if each.prefix < account.prefix]
+            assert all(each.uncounted_from is None for each in earlier)
+            before = sum(account.key_counts.values())
+            quotas.count_more(account, store.keyspace.state.keys, 2)
+            assert sum(account.key_counts.values()) <= before + 2
+        store.change_randomly(rng, keys)
+        for prefix, account in quotas.accounts.items():
+            store.keyspace.set_state_row(b"quota/" + prefix, account.quota.SerializeToString())
+            store.keyspace.set_state_row(b"uncounted/" + prefix, account.uncounted_from)
+        store.keyspace.write()
+        for prefix, loaded in store.reloaded().quotas.accounts.items():
+            expected = recount(quotas.accounts[prefix], store.model.live.values())
+            assert tracked_usage(quotas.accounts[prefix]) == tracked_usage(loaded) == expected
+            assert loaded.uncounted_from == quotas.accounts[prefix].uncounted_from
+    assert quotas.next_uncounted() is None
+    account = quotas.accounts[b"a/"]
+    usage = tracked_usage(account)
+    assert quotas.set(PrefixQuota(prefix=b"a/", each_child=True, max_keys=5)) is account
+    quotas.count_more(account, store.keyspace.state.keys, 2)
+    assert (account.max_keys, tracked_usage(account)) == (5, usage)
+    for prefix in list(quotas.accounts):
+        assert quotas.is_active
+        quotas.delete(prefix)
+    assert (quotas.is_active, quotas.prefixes, quotas.accounts) == (False, set(), {})
+
+
+@pytest.mark.parametrize(
+    ("group", "keys", "size", "limit"),
+    [
+        (b"a/new/", 2, 10, ""),
+        (b"a/new/", 3, 10, "2 keys"),
+        (b"a/new/", 2, 11, "10 bytes"),
+        (b"a/", 1, 4, ""),
+        (b"a/", 2, 0, "2 keys"),
+        (b"a/", 0, 5, "10 bytes"),
+        (b"a/over/", 0, 0, ""),
+        (b"a/over/", 1, 0, "2 keys"),
+        (b"a/over/", 0, 1, "10 bytes"),
+        (b"a/own/", 9, 99, ""),
+    ],
+)
+def test_change_is_rejected_only_if_it_grows_a_group_beyond_a_limit(
+    group: bytes, keys: int, size: int, limit: str
+) -> None:
+    quota = PrefixQuota(prefix=b"a/", each_child=True, max_keys=2, max_bytes=10, warn_only=True)
+    account = PrefixQuotaAccount(quota, {b"a/", b"a/own/"})
+    account.add(b"a/", 1, 6)
+    account.add(b"a/over/", 5, 50)
+    changes: UsageChanges = {(account, group): (keys, size)}
+    assert account.exceeded_limit(group, keys, size) == limit
+    assert exceeds_limits(changes) == bool(limit)
+    enforce_limits(changes)
+    assert account.exceeded_writes == bool(limit)
+
+
+def test_put_and_prediction_count_only_the_growth_of_a_key(store: ModelledStore) -> None:
+    quotas = store.keyspace.quotas
+    store.put(b"a1", b"a2", size=3)
+    account = quotas.set(PrefixQuota(prefix=b"a", max_keys=2, max_bytes=12))
+    quotas.count_more(account, store.keyspace.state.keys, 9)
+    quotas.check_put(b"a1", 7)
+    for key, size, limit in (b"a1", 8, "12 bytes"), (b"a", 1, "2 keys"):
+        with pytest.raises(PrefixQuotaExceededError, match=f'^"a" is limited to {limit}$'):
+            quotas.check_put(key, size)
+    uncounted = quotas.set(PrefixQuota(prefix=b"a2"))
+    changes: UsageChanges = {}
+    for key, size in (b"a", 1), (b"a1", 25), (b"a2", 0), (b"a3", 100), (b"b", 1):
+        quotas.predict(changes, key, size)
+    assert changes == {(account, b"a"): (1, 116), (uncounted, b"a2"): (-1, -5)}
+
+
+@pytest.mark.parametrize(
+    ("limits", "fullness"),
+    [
+        ({}, 0),
+        ({"max_keys": 8, "max_bytes": 60}, 0.5),
+        ({"max_keys": 4, "max_bytes": 300}, 0.75),
+        ({"max_keys": 0}, 3),
+        ({"max_bytes": 0}, 30),
+    ],
+)
+def test_fullness_refers_to_the_nearer_limit(limits: dict[str, Any], fullness: float) -> None:
+    assert PrefixQuotaAccount(PrefixQuota(**limits), ()).fullness(3, 30) == fullness
+
+
+def test_reported_prefix_is_escaped_and_cut_off() -> None:
+    assert format_prefix(b"\xff" + b"a" * 600) == r"\xff" + "a" * 511
