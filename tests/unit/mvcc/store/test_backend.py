@@ -154,10 +154,13 @@ def test_rocksdict_reports_a_failed_read_only_through_the_cursor_that_made_it(
 def test_value_scan_continues_after_an_error_that_has_passed(table: Rdict, tmp_path: Path) -> None:
     with failing_reads(tmp_path):
         values = scan_values(table, b"", None, ROW_COUNT)
+        too_few = scan_values(table, b"", None, ROW_COUNT + 1)
     table.delete(KEYS[5])
     assert len(list(values)) == ROW_COUNT
     with pytest.raises(CorruptBackendError, match="only 1999 rows for 2000"):
         count_by_value_scan(table)
+    with pytest.raises(CorruptBackendError, match="only 2000 rows for 2001"):
+        list(too_few)
 
 
 def test_missing_row_of_a_snapshot_is_an_error(table: Rdict) -> None:

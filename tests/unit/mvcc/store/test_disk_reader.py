@@ -251,7 +251,8 @@ def test_fetch_skips_cached_rows_unless_their_values_are_wanted(table: Rdict) ->
     assert delays
 
 
-async def test_fetches_resume_once_when_all_their_jobs_are_done(table: Rdict) -> None:
+@pytest.mark.parametrize("job", [0, -1], ids=["in order", "in reverse"])
+async def test_fetches_resume_once_when_all_their_jobs_are_done(table: Rdict, job: int) -> None:
     disk = started_reader(pool := ManualPool())
     fetches = [disk.fetch(table, [key], {}) for key in KEYS[:3]]
     assert [next(each) for each in fetches] == [None] * 3
@@ -260,7 +261,7 @@ async def test_fetches_resume_once_when_all_their_jobs_are_done(table: Rdict) ->
         wait = next(steps)
         assert wait is not None
         wait(partial(resumed.append, number))
-    for job in 2, 0, 0:
+    while pool.jobs:
         assert not resumed
         pool.run(job)
         for _ in range(3):
@@ -287,3 +288,17 @@ def test_fetch_gives_up_on_threads_that_cannot_be_started(table: Rdict) -> None:
     disk = started_reader(pool := ManualPool(max_jobs=1))
     assert list(disk.fetch(table, KEYS, {})) == [None]
     assert pool.is_shut_down
+
+
+def test_job_may_end_after_the_event_loop(table: Rdict, caplog: pytest.LogCaptureFixture) -> None:
+    steps = started_reader(pool := ManualPool()).fetch(table, KEYS[:1], {})
+
+    async def wait_once() -> None:
+        next(steps)
+        wait = next(steps)
+        assert wait is not None
+        wait(lambda: None)
+
+    asyncio.run(wait_once())
+    pool.run(0)
+    assert not [record for record in caplog.records if record.exc_info]

@@ -44,7 +44,7 @@ def test_sorted_keys_are_split_into_runs_of_one_group() -> None:
 
 def test_usage_of_few_keys_is_exact(store: ModelledStore) -> None:
     store.put(b"a", b"b/", b"b/x/1", b"b/y/1", b"b0", b"c/1", b"c/2", b"c/3", b"c/4", b"c/5")
-    store.put(b"b/x/2", b"b/y/1", b"c/2", size=LARGE)
+    store.put(b"b/y/1", b"c/1", b"c/2", size=LARGE)
     store.put(b"b/y/1", b"b/z", size=9)
     store.delete(b"b/x/1", b"c/2")
     for keys in (b"a", b"b/"), (b"b/z", b"b0"), (b"c/3", b"c/4"):

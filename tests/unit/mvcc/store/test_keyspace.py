@@ -653,6 +653,7 @@ def test_each_new_revision_is_reported_with_its_changes(store: ModelledStore) ->
     txns = keyspace.undelivered_txns
     assert revisions == [2, 3, 4, 5, 6, 7, 8]
     assert (oldest_revision(txns), newest_revision(txns), len(txns)) == (5, 7, 3)
+    assert [isinstance(changes, list) for _, changes in txns] == [True, False, True]
     assert [change for _, changes in txns for change in changes] == [
         (Event.FromString(event).kv.key, event, replaced)
         for _, replaced, event in store.events()[7:]

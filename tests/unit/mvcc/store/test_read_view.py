@@ -39,9 +39,10 @@ def test_views_are_isolated_from_later_writes_and_compactions(
         for start, end in RANGES:
             kvs = store.kvs(start, end)
             keys_only = list(map(without_value, kvs))
-            assert list(TxnView(keyspace.state, start, end).keys_only_kvs()) == keys_only
+            in_txn = TxnView(keyspace.state, start, end)
+            assert list(in_txn.keys_only_kvs()) == keys_only
             view = CurrentView(keyspace, start, end)
-            assert view.count == pinned[start, end].count == len(kvs)
+            assert view.count == in_txn.count == pinned[start, end].count == len(kvs)
             assert view.from_cache(len(kvs), 1 << 20) == (
                 kvs if len(kvs) <= max_in_memory_keys else None
             )

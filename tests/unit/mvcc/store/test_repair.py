@@ -15,6 +15,7 @@ from rusd.mvcc.store.metadata import COMPACTED_ROW, REVISION_ROW, TOTALS_ROW
 from rusd.mvcc.store.read_view import decode_kv
 from rusd.mvcc.store.repair import KeyspaceRepair, infer_table, needs_range_deletions, quote_key
 from rusd.pb.rpc_pb2 import DeleteRangeRequest
+from rusd.runtime.steps import run_to_completion
 from rusd.storage.manifest import STATE_COLUMN_FAMILY
 from tests.support.mvcc.keyspace_harness import KeyspaceHarness
 from tests.support.mvcc.modelled_store import LARGE, ModelledStore, encoded, packed
@@ -34,7 +35,7 @@ WHOLE_TABLE = Gap(b"", b"\xff" * 12)
 
 @dataclass
 class ReaderWithGaps:
-    """Reads the `old` rows within its gaps, and the `current` rows elsewhere."""
+    """Reads the `old` rows within its gaps, and the `current` rows elsewhere. b"" is a deletion."""
 
     old: Rows
     current: Rows
@@ -44,7 +45,7 @@ class ReaderWithGaps:
         for key in sorted(self.old | self.current):
             is_verified = not self.is_unverified(key)
             if is_verified or key in self.old:
-                yield key, (self.current if is_verified else self.old).get(key), is_verified
+                yield key, (self.current if is_verified else self.old).get(key) or None, is_verified
 
     def is_unverified(self, key: bytes) -> bool:
         return self.has_gap(key, key)
@@ -114,6 +115,7 @@ def test_repair_keeps_no_outdated_key_and_names_the_lost_ones(
     live = current[LATEST_TABLE]
     gaps = dict.fromkeys((LATEST_TABLE, *other_lost), WHOLE_TABLE)
     assert repair(store.backend, old, current, gaps)[0] == live, "the events alone are enough"
+    assert repair(store.backend, old, current, {LATEST_TABLE: WHOLE_TABLE}) == (live, "")
     for position in sorted(old[EVENTS_TABLE] | current[EVENTS_TABLE]):
         gaps[EVENTS_TABLE] = Gap(position, position)
         found, losses = repair(store.backend, old, current, gaps)
@@ -168,6 +170,7 @@ def test_repair_of_one_table_loses_only_what_was_stored_once(
         (HISTORY_TABLE, WHOLE_TABLE, {}, "abfg", []),
         (LATEST_TABLE, WHOLE_TABLE, {}, "abfg", []),
         (LATEST_TABLE, Gap(b"b", b"d"), old, "abfg", []),
+        (LATEST_TABLE, at(b"b"), {LATEST_TABLE: {b"b": b""}}, "abfg", []),
         (EVENTS_TABLE, at(packed(7)), {}, "abfg", ["events between revisions 7 and 7", NO_HISTORY]),
         (EVENTS_TABLE, Gap(packed(6), packed(7)), {}, "abg", [*lost_value, NO_HISTORY]),
         (STATE_COLUMN_FAMILY, at(COMPACTED_ROW), old, "abfg", [NO_HISTORY]),
@@ -193,6 +196,7 @@ def test_rebuilt_key_is_dropped_only_if_a_lost_event_may_have_replaced_it(
         (packed(9, 1), {}, {}, "abfg", {"d": 5, "e": 5}),
         (packed(7), {HISTORY_TABLE: Gap(b"a", b"c")}, {}, "fg", {"a": 2, "b": 3}),
         (packed(3), {state: at(b"lease/")}, {}, "bfg", {"a": 2}),
+        (packed(10), {state: at(b"lease/")}, {}, "", {"a": 2, "b": 7, "f": 6}),
         (packed(2), {state: at(b"lease/")}, old, "abfg", {}),
         (packed(2), {state: at(COMPACTED_ROW)}, old, "bfg", {"a": 2}),
     ]
@@ -208,6 +212,24 @@ def test_rebuilt_key_is_dropped_only_if_a_lost_event_may_have_replaced_it(
             "unknown",
         ], (event, other_gaps)
         check_repaired(store, keys, has_history=False)
+
+
+def test_key_is_kept_if_no_unreadable_bulk_delete_can_have_removed_it(store: ModelledStore) -> None:
+    store.put(b"a", b"b", b"d")
+    store.delete(b"a", b"d", in_bulk=True)
+    store.put(b"c")
+    store.put(b"x")
+    run_to_completion(store.keyspace.stage_delete([b"x"]))
+    tables = read_tables(store.backend)
+    for keys, events, lost in (
+        (WHOLE_TABLE, at(packed(5)), []),
+        (WHOLE_TABLE, Gap(packed(3), packed(5)), [b"b"]),
+        (at(b"x"), Gap(packed(3), packed(5)), []),
+    ):
+        gaps = {LATEST_TABLE: keys, EVENTS_TABLE: events}
+        latest, losses = repair(store.backend, tables, tables, gaps)
+        assert sorted([*latest, *lost]) == [b"b", b"c", b"x"]
+        assert losses.count("it existed") == len(lost)
 
 
 def test_lost_revision_is_the_highest_that_any_table_shows(

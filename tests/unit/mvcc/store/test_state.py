@@ -1,6 +1,7 @@
 """The index and the caches agree with the model, and stay within their bounds."""
 
 from collections import Counter
+from itertools import pairwise
 from random import Random
 
 import pytest
@@ -10,8 +11,10 @@ from rusd.mvcc.store import historical_view
 from rusd.mvcc.store.compaction import compact_physically
 from rusd.mvcc.store.errors import CompactedError
 from rusd.mvcc.store.read_view import CurrentView, TxnView, without_value
+from rusd.pb.quota_pb2 import PrefixQuota
 from rusd.pb.rpc_pb2 import RangeRequest, RangeResponse
 from rusd.runtime.steps import Steps, run_to_completion
+from rusd.statemachine.lessor import Lessor
 from tests.support.mvcc.modelled_store import LARGE, ModelledStore, encoded, numbered, packed
 from tests.support.mvcc.slow_disk import SlowDisk, TickingClock
 
@@ -96,12 +99,15 @@ class RandomWorkload:
             for _ in range(steps):
                 next(read)
         except StopIteration as finished:
-            assert RangeResponse.FromString(finished.value) == expected, request
+            found = RangeResponse.FromString(finished.value)
         except CompactedError:
             assert 0 < request.revision < self.store.model.compacted
+            return
         else:
             self.paused.append((read, request, expected))
             self.seen["paused read"] += 1
+            return
+        assert found == expected, request
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -138,10 +144,12 @@ def test_index_matches_model_after_changes_rollbacks_and_restarts(store: Modelle
             assert {key: keyspace.size_of(key) for key in keyspace.state.index} == sizes
             assert keyspace.totals() == (len(live), sum(sizes.values()), 2)
             assert list(CurrentView(keyspace, b"", None).encoded_kvs()) == store.kvs()
+            assert keyspace.index_bytes >= 100 * len(live)
+            assert isinstance(keyspace.leases, Lessor)
+            for lease in keyspace.leases:
+                assert lease.keys == store.model.keys_of_lease(lease.id)
         assert store.keyspace.index_bytes == reloaded.index_bytes
         assert store.keyspace.state.tombstone_blocks == reloaded.state.tombstone_blocks
-        for lease in store.harness.leases:
-            assert lease.keys == store.model.keys_of_lease(lease.id)
 
 
 def test_rollback_after_a_restart_undoes_an_unfinished_txn(store: ModelledStore) -> None:
@@ -150,7 +158,9 @@ def test_rollback_after_a_restart_undoes_an_unfinished_txn(store: ModelledStore)
     before = keyspace.totals(), keyspace.index_bytes
     keyspace.bulk_delete(run_to_completion(keyspace.stage_delete([b"a", b"b"])))
     keyspace.put(b"new", b"", 0)
+    keyspace.quotas.set(PrefixQuota())
     keyspace.rollback()
+    assert not keyspace.quotas.is_active
     assert (keyspace.totals(), keyspace.index_bytes) == before
     assert list(TxnView(keyspace.state, b"", None).encoded_kvs()) == store.kvs()
     assert (keyspace.end_txn(), keyspace.state.tombstone_blocks) == (2, [])
@@ -165,7 +175,7 @@ def test_value_cache_keeps_the_recently_used_values_that_fit(store: ModelledStor
     keyspace.resize_cache(70_000)
     for use in (lambda key: store.put(key, size=10_000)), keyspace.get:
         use(KEYS[0])
-        for previous, key in zip(KEYS[1:], KEYS[2:], strict=False):
+        for previous, key in pairwise(KEYS[1:]):
             use(previous)
             use(key)
             assert keyspace.get_cached(KEYS[0])
