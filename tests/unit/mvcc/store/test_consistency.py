@@ -22,7 +22,7 @@ def test_lost_event_is_corruption_only_if_it_decides_a_key(store: ModelledStore)
     store.compact(2)
     run_to_completion(store.keyspace.stage_delete([b"a"]))
     assert are_events_linked(store.backend)
-    mismatches = {
+    mismatches: dict[bytes, list[tuple[bytes, bytes, bytes]]] = {
         packed(2, 0): [],
         packed(2, 1): [],
         packed(2, 2): [(b"c", packed(2, 2), NO_REVISION)],

@@ -15,12 +15,12 @@ from rusd.mvcc.store.errors import CompactedError
 from rusd.mvcc.store.historical_view import open_historical_view
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.mvcc.store.read_view import keys_only_kv, without_value
-from rusd.pb.kv_pb2 import Event
+from rusd.pb.kv_pb2 import Event, KeyValue
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest
 from rusd.runtime.steps import run_to_completion
 from tests.support.mvcc.keyspace_harness import KeyspaceHarness, fresh_directory
 from tests.support.mvcc.model import KeyspaceModel
-from tests.support.mvcc.modelled_store import KEYS, ModelledStore, numbered
+from tests.support.mvcc.modelled_store import KEYS, ModelledStore, encoded, numbered, packed
 from tests.support.mvcc.slow_disk import TickingClock
 from tests.support.prefix_quota_requests import put
 
@@ -110,8 +110,9 @@ def test_views_of_a_random_history_match_model(store: ModelledStore, is_restored
     """A restore stores only the revision of each replaced version."""
     rng = Random(is_restored)
     store.change_randomly(rng, times=45)
-    for row, meta in scan(store.backend.history, b"", None) if is_restored else ():
-        store.backend.history.put(row, meta[:REVISION_BYTES])
+    if is_restored:
+        for row, meta in scan(store.backend.history, b"", None):
+            store.backend.history.put(row, meta[:REVISION_BYTES])
     check_random_views(store, rng)
 
 
@@ -153,6 +154,16 @@ def test_views_of_an_import_with_missing_records_match_model(
     check_random_views(store, rng)
 
 
+def test_key_recreated_by_the_last_imported_record_keeps_its_earlier_version(
+    store: ModelledStore,
+) -> None:
+    kvs = [KeyValue(key=b"a", create_revision=at, mod_revision=at, version=1) for at in (2, 4)]
+    for kv in kvs:
+        store.keyspace.import_record(packed(kv.mod_revision), kv, is_tombstone=False)
+    store.keyspace.write()
+    check_view(store.keyspace, b"", None, 3, [encoded(kvs[0])], 0)
+
+
 def test_views_find_each_generation_of_recreated_keys(store: ModelledStore) -> None:
     for _ in range(20):
         store.put(b"a", b"b")
@@ -172,7 +183,9 @@ def test_view_pauses_while_it_passes_over_later_keys(
     if later != "created":
         store.delete(*keys, in_bulk=later == "deleted in bulk")
     store.keyspace.now = TickingClock(1.0)
-    assert len(list(open_historical_view(store.keyspace, b"", None, 2))) >= 3 + 5
+    steps = len(list(open_historical_view(store.keyspace, b"", None, 2)))
+    assert steps >= 10
+    assert steps < 50 or later == "deleted in bulk", "it need not read all later events"
     for form in range(3):
         view = run_to_completion(open_historical_view(store.keyspace, b"", None, 2))
         parts = (view.encoded_kvs, view.keys_only_kvs, view.row_batches)[form]()

@@ -248,7 +248,7 @@ def test_change_is_rejected_only_if_it_grows_a_group_beyond_a_limit(
 
 def test_put_and_prediction_count_only_the_growth_of_a_key(store: ModelledStore) -> None:
     quotas = store.keyspace.quotas
-    store.put(b"a1", b"a2", size=3)
+    store.put(b"a1", b"a2", b"b", size=3)
     account = quotas.set(PrefixQuota(prefix=b"a", max_keys=2, max_bytes=12))
     quotas.count_more(account, store.keyspace.state.keys, 9)
     quotas.check_put(b"a1", 7)

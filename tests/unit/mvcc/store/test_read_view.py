@@ -18,7 +18,14 @@ from rusd.mvcc.store.read_view import (
 )
 from tests.support.mvcc.modelled_store import LARGE, ModelledStore
 
-RANGES = [(b"", None), (b"b", b"d"), (b"b\0", b"e\0"), (b"c", b"c\0"), (b"d", b"b"), (b"x", None)]
+RANGES: list[tuple[bytes, bytes | None]] = [
+    (b"", None),
+    (b"b", b"d"),
+    (b"b\0", b"e\0"),
+    (b"c", b"c\0"),
+    (b"d", b"b"),
+    (b"x", None),
+]
 
 
 def load_rows(view: ReadView) -> Iterator[bytes]:

@@ -221,11 +221,12 @@ def test_key_is_kept_if_no_unreadable_bulk_delete_can_have_removed_it(store: Mod
     store.put(b"x")
     run_to_completion(store.keyspace.stage_delete([b"x"]))
     tables = read_tables(store.backend)
-    for keys, events, lost in (
+    cases: list[tuple[Gap, Gap, list[bytes]]] = [
         (WHOLE_TABLE, at(packed(5)), []),
         (WHOLE_TABLE, Gap(packed(3), packed(5)), [b"b"]),
         (at(b"x"), Gap(packed(3), packed(5)), []),
-    ):
+    ]
+    for keys, events, lost in cases:
         gaps = {LATEST_TABLE: keys, EVENTS_TABLE: events}
         latest, losses = repair(store.backend, tables, tables, gaps)
         assert sorted([*latest, *lost]) == [b"b", b"c", b"x"]

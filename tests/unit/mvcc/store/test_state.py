@@ -1,6 +1,7 @@
 """The index and the caches agree with the model, and stay within their bounds."""
 
 from collections import Counter
+from collections.abc import Callable
 from itertools import pairwise
 from random import Random
 
@@ -20,6 +21,10 @@ from tests.support.mvcc.slow_disk import SlowDisk, TickingClock
 
 KEYS = numbered(b"k", 36)
 NO_LIMIT = 1 << 30
+
+
+def cached_keys(store: ModelledStore) -> list[bytes]:
+    return list(filter(store.keyspace.state.is_cached, KEYS))
 
 
 class RandomWorkload:
@@ -52,7 +57,9 @@ class RandomWorkload:
         """Makes the reads that also see unwritten changes."""
         keyspace = self.store.keyspace
         state = keyspace.state
-        for key in self.rng.sample(KEYS, 4):
+        assert self.store.model.live.keys() >= set(cached_keys(self.store))
+        changed = [change.event.kv.key for change in self.store.model.changes[-2:]]
+        for key in changed + self.rng.sample(KEYS, 4):
             kv = self.store.model.live.get(key)
             self.seen["value hit" if state.is_cached(key) else "value miss"] += kv is not None
             assert keyspace.get(key) == (kv and encoded(kv))
@@ -120,9 +127,15 @@ def test_cached_reads_match_model(
     store.keyspace.now = TickingClock(1.0)  # so that reads pause often
     store.put(*KEYS)
     run = RandomWorkload(store, seed)
-    for _ in range(220):
-        actions = run.write_batch, run.compact, run.read_memory, run.begin_read, run.resume_read
-        run.rng.choices(actions, (5, 1, 3, 9, 6))[0]()
+    weights: dict[Callable[[], None], int] = {
+        run.write_batch: 5,
+        run.compact: 1,
+        run.read_memory: 3,
+        run.begin_read: 9,
+        run.resume_read: 6,
+    }
+    for action in run.rng.choices(list(weights), list(weights.values()), k=250):
+        action()
     while run.paused:
         run.resume_read()
     assert len(+run.seen) == 9, f"some situation did not occur: {run.seen}"
@@ -166,14 +179,11 @@ def test_rollback_after_a_restart_undoes_an_unfinished_txn(store: ModelledStore)
     assert (keyspace.end_txn(), keyspace.state.tombstone_blocks) == (2, [])
 
 
-def cached_keys(store: ModelledStore) -> list[bytes]:
-    return list(filter(store.keyspace.state.is_cached, KEYS))
-
-
 def test_value_cache_keeps_the_recently_used_values_that_fit(store: ModelledStore) -> None:
     keyspace = store.keyspace
     keyspace.resize_cache(70_000)
-    for use in (lambda key: store.put(key, size=10_000)), keyspace.get:
+    uses: list[Callable[[bytes], object]] = [lambda key: store.put(key, size=10_000), keyspace.get]
+    for use in uses:
         use(KEYS[0])
         for previous, key in pairwise(KEYS[1:]):
             use(previous)
@@ -246,3 +256,12 @@ def test_prefetched_event_is_cached_only_if_it_is_current(store: ModelledStore) 
     for sub, key in enumerate((b"a", b"b", b"c")):
         state.cache_event(key, packed(2, sub), b"".join(store.events()[sub][1:]))
     assert list(map(state.get_cached, (b"a", b"b", b"c"))) == [store.kvs()[0], None, None]
+
+
+def test_deleted_key_leaves_both_generations_of_the_cache(store: ModelledStore) -> None:
+    store.keyspace.resize_cache(2000)
+    for in_bulk in False, True:
+        store.put(*KEYS)
+        assert store.keyspace.get(KEYS[0])
+        store.delete(*KEYS[:2], in_bulk=in_bulk)
+        assert not any(map(store.keyspace.get, KEYS[:2]))
