@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from traceback import clear_frames
 from typing import Any, Final, TypeVar
 
 from rusd.mvcc.store.errors import CorruptBackendError
@@ -268,7 +269,7 @@ class SnapshotReceiver:
         if (error := preparing.exception()) is None:
             self._schedule_removal(preparing.result(), directory)
         elif not self._stopped:
-            error.__traceback__ = None  # its frames keep the database open
+            clear_frames(error.__traceback__)  # they keep the database open
             self._tasks.start(self._remove(directory))
 
     def _schedule_removal(self, prepared: StagedKeyspace, directory: Path) -> None:
