@@ -231,10 +231,11 @@ class Renewals(ScriptedLeases):
         self.lessor.attach(7, b"key")
         self.barrier = AsyncMock(is_open=False)
         self.forwarded = AsyncMock()
-        self.peers: Any = ScriptedPeers(self.forwarded)
+        self.peers = ScriptedPeers(self.forwarded)
+        peers: Any = self.peers
         replica: Any = self.replica
         self.renewer = LeaseRenewer(
-            replica, self.barrier, self.peers, self.lessor, self.expirer, self.role, 5
+            replica, self.barrier, peers, self.lessor, self.expirer, self.role, 5
         )
 
     async def renew(self, *leases: int) -> list[int | type[Exception]]:

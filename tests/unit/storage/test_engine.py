@@ -588,18 +588,18 @@ def test_only_long_runs_of_small_files_are_merged(engine: Engine) -> None:
 
 
 def test_quota_counts_the_events_and_optionally_the_state(tmp_path: Path) -> None:
-    def sizes() -> list[int]:
+    def sizes(engine: Engine) -> list[int]:
         measures = (engine.size, engine.live_size, engine.size_in_use, engine.disk_size)
         return [round(measure() / 100_000) for measure in measures]
 
     with closing(Engine(tmp_path, is_small=True)) as engine:
         for shift, table in enumerate(("state", EVENTS_TABLE, LATEST_TABLE, HISTORY_TABLE)):
             put_random(engine, table, 100_000 << shift)
-        assert sizes() == [3, 3, 3, 15]
+        assert sizes(engine) == [3, 3, 3, 15]
         engine.compact()
-        assert sizes() == [3, 3, 3, 15]
+        assert sizes(engine) == [3, 3, 3, 15]
         engine.counts_state_table = False
-        assert sizes() == [2, 2, 2, 15]
+        assert sizes(engine) == [2, 2, 2, 15]
         (size,) = (file.size for file in live_files(engine.path) if file.table == EVENTS_TABLE)
         memtable = engine.tables.events.property_int_value("rocksdb.cur-size-all-mem-tables") or 0
         assert engine.size() == size - size // 128 + memtable, "indexes and filters do not count"
