@@ -7,15 +7,19 @@ from typing import Any
 
 import pytest
 
+from rusd.mvcc.execution.ranges import PAUSED_ROWS_BYTES
 from rusd.mvcc.execution.read_only_txn import read_only_txn
 from rusd.mvcc.execution.txn import TxnPlan
 from rusd.mvcc.execution.txn_executor import apply_txn
-from rusd.mvcc.store.errors import CorruptBackendError, FutureRevisionError
+from rusd.mvcc.store.errors import CorruptBackendError, FutureRevisionError, ResponseTooLargeError
+from rusd.mvcc.store.keyspace import Keyspace
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime.replicated_rules import KeyCountRules
 from rusd.runtime.steps import run_to_completion
 from tests.support.inprocess_member import running
 from tests.support.mvcc.keyspace_harness import KeyspaceHarness, apply_to_completion
+from tests.support.mvcc.numbered_keys import put_numbered
+from tests.support.mvcc.slow_disk import TickingClock
 from tests.support.prefix_quota_requests import delete_prefix, put, txn
 
 _PREFIX: dict[str, Any] = {"key": b"a", "range_end": b"b"}
@@ -108,3 +112,52 @@ def test_lost_row_is_not_replaced_by_a_key_beyond_the_range(tmp_path: Path) -> N
         harness.execute(put(b"z"))
         with pytest.raises(CorruptBackendError):
             list(steps)
+
+
+def test_ranges_of_a_txn_share_its_size_limit(keyspace: Keyspace) -> None:
+    (key,) = put_numbered(keyspace, 1, 88, b"a")
+    plan = TxnPlan(txn(_LIST, txn(rpc.RangeRequest(key=key))))  # 102 bytes each
+    keyspace.responses.max_txn_bytes = 204
+    assert run_to_completion(read_only_txn(keyspace, plan, b"header")).startswith(b"header")
+    keyspace.responses.max_txn_bytes = 203
+    with pytest.raises(ResponseTooLargeError):
+        list(read_only_txn(keyspace, plan))
+
+
+def test_txn_reserves_its_response_and_what_it_holds_while_paused(keyspace: Keyspace) -> None:
+    key, _ = put_numbered(keyspace, 2, 88, b"a")
+    plan = TxnPlan(txn(rpc.RangeRequest(key=key), txn(_LIST), compare=[_UNCHANGED]))
+    for tick_s, expected in (
+        (0.0, [102, 202, 202]),
+        (1.0, [3 * 1024, PAUSED_ROWS_BYTES, 102, 202, 202]),
+    ):
+        keyspace.now = TickingClock(tick_s)
+        reserved: list[int] = []
+        pauses = list(read_only_txn(keyspace, plan, reserve=reserved.append))
+        assert (reserved, len(pauses)) == (expected, 6 if tick_s else 0)
+
+
+def test_txn_reads_its_first_revision_and_earlier_ones_after_a_write(
+    harness: KeyspaceHarness,
+) -> None:
+    for _ in range(2):
+        put_numbered(harness.keyspace, 1, prefix=b"a")
+    harness.keyspace.now = TickingClock(1.0)
+    request = txn(*(rpc.RangeRequest(**_PREFIX, revision=each) for each in (1, 2, 0, 3)))
+    steps = read_only_txn(harness.keyspace, TxnPlan(request))
+    next(steps)
+    put_numbered(harness.keyspace, 1, prefix=b"a")
+    responses = rpc.TxnResponse.FromString(run_to_completion(steps)).responses
+    assert [[kv.version for kv in each.response_range.kvs] for each in responses] == [
+        [],
+        [1],
+        [2],
+        [2],
+    ]
+    steps = read_only_txn(harness.keyspace, TxnPlan(txn(rpc.RangeRequest(**_PREFIX, revision=4))))
+    next(steps)
+    put_numbered(harness.keyspace, 1, prefix=b"a")
+    harness.compact(5)
+    assert (
+        rpc.TxnResponse.FromString(run_to_completion(steps)).responses[0].response_range.count == 1
+    )

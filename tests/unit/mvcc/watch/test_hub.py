@@ -1,11 +1,16 @@
 """Watchers get every event in their range once, in order, and in whole transactions."""
 
 import asyncio
+from bisect import bisect_left
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
 from itertools import product
 from pathlib import Path
-from typing import Any
+from random import Random
+from typing import Any, NamedTuple
 
 import pytest
 from hypothesis import given
@@ -13,8 +18,11 @@ from hypothesis import strategies as st
 
 from rusd import is_compiled
 from rusd.maintenance.compactor import Compactor
-from rusd.mvcc.store.encoding import range_end
+from rusd.mvcc.execution.ranges import contains
+from rusd.mvcc.store.errors import BackendError, BackendIOError
+from rusd.mvcc.store.keyspace import Keyspace
 from rusd.mvcc.store.limits import KeyspaceLimits
+from rusd.mvcc.store.state import KeyChange
 from rusd.mvcc.watch import hub as watch
 from rusd.mvcc.watch import watch_events
 from rusd.mvcc.watch.hub import Watcher, WatchHub
@@ -23,13 +31,11 @@ from rusd.pb.kv_pb2 import Event
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, WatchResponse
 from rusd.runtime.log import NULL_LOGGER
 from rusd.runtime.replicated_rules import KeyCountRules
+from rusd.runtime.steps import run_to_completion
 from tests.support.inprocess_member import ManualClock, until
-from tests.support.mvcc import requests
 from tests.support.mvcc.keyspace_harness import FEWER_EXAMPLES, KeyspaceHarness, fresh_directory
-from tests.support.mvcc.model import KeyspaceModel
-from tests.support.mvcc.requests import LEASES
-from tests.support.mvcc.slow_disk import SlowDisk
-from tests.unit.mvcc.store.test_keyspace import execute_on_model
+from tests.support.mvcc.requests import KEYS
+from tests.support.mvcc.slow_disk import SlowDisk, TickingClock
 
 MAX_SMALL_REQUEST_KEYS = KeyCountRules().max_small_request_keys
 _LIMITS = KeyspaceLimits(
@@ -42,8 +48,8 @@ _LIMITS = KeyspaceLimits(
 )
 
 
-def open_harness(directory: Path, leases: tuple[int, ...] = (), **limits: Any) -> KeyspaceHarness:
-    return KeyspaceHarness(directory, leases, limits=replace(_LIMITS, **limits))
+def open_harness(directory: Path, **limits: Any) -> KeyspaceHarness:
+    return KeyspaceHarness(directory, limits=replace(_LIMITS, **limits))
 
 
 @pytest.fixture(autouse=True)
@@ -104,208 +110,370 @@ class RecordingSink:
         pass
 
 
-def expected_events(model: KeyspaceModel, watcher: Watcher, first: int) -> list[tuple[int, Event]]:
-    """Returns the events that a watcher must receive if it started at revision `first`."""
-    start, end, puts, deletes, _ = watcher.event_filter
-    return [
-        (change.revision, change.event)
-        for change in model.changes
-        if change.revision >= first
-        and change.event.kv.key >= start
-        and (end is None or change.event.kv.key < end)
-        and (puts if change.event.type == Event.PUT else deletes)
-    ]
+class Change(NamedTuple):
+    revision: int
+    key: bytes
+    kv: bytes | None
+    """The encoded KeyValue, which is also a serialized put event. None for a delete."""
+    previous: bytes | None
+    """The same before the transaction."""
 
 
-watch_filters = st.builds(
-    lambda key, end, puts, deletes, previous: WatchFilter(
-        key, range_end(end) if end else key + b"\x00", puts, deletes, previous
-    ),
-    requests.keys,
-    requests.range_ends,
-    st.booleans(),
-    st.booleans(),
-    st.booleans(),
-).filter(lambda selection: selection.end is None or selection.end > selection.start)
-changes = st.one_of(requests.plain_puts, requests.write_requests)
-steps = st.one_of(
-    st.lists(changes, min_size=1, max_size=5),
-    st.lists(changes, min_size=1, max_size=5),
-    st.lists(requests.delete_ranges, min_size=1, max_size=1),
-    st.lists(requests.plain_puts, min_size=5, max_size=9),
-    st.tuples(st.just("watch"), watch_filters, st.integers(0, 3), st.integers(-12, 4)),
-    st.tuples(st.just("watch"), watch_filters, st.integers(0, 3), st.integers(-12, 4)),
-    st.tuples(st.just("unwatch"), st.integers(0, 9)),
-    st.tuples(st.just("disconnect"), st.integers(0, 3)),
-    st.tuples(st.just("capacity"), st.integers(0, 3), st.sampled_from([0, 0, 1, 2, 5, 1000])),
-    st.tuples(st.just("yield")),
-    st.tuples(st.just("compact"), st.integers(0, 8), st.booleans()),
-    st.tuples(
-        st.just("snapshot"), st.lists(changes, max_size=5), st.sampled_from([None, None, 0, 3])
-    ),
-)
+class CheckingStream:
+    """A watch stream that compares each call with the changes that its watchers have yet to get."""
+
+    def __init__(self, scenario: "WatchScenario") -> None:
+        self.scenario = scenario
+        self.capacity = 1_000_000
+        self.missing: dict[Watcher, deque[Change]] = {}
+        self.header_revisions: dict[Watcher, int] = {}
+        self.progress_revision = 0
+        """The revision of an unanswered progress request."""
+
+    @property
+    def congested(self) -> bool:
+        return self.capacity <= 0
+
+    def deliver(self, watcher: Watcher, chunk: EventChunk, /) -> None:
+        assert not self.congested
+        self._receive(watcher, chunk)
+
+    def multicast(self, watchers: list[Watcher], chunk: EventChunk, /) -> None:
+        assert not self.congested
+        assert len(chunk.events) <= 1024, "backpressure is checked only once"
+        for watcher in watchers:
+            self._receive(watcher, chunk)
+
+    def _receive(self, watcher: Watcher, chunk: EventChunk) -> None:
+        keyspace = self.scenario.keyspace
+        missing = self.missing[watcher]
+        events = WatchResponse.FromString(chunk.events).events
+        assert len(events) == chunk.event_count > 0
+        last = events[-1].kv.mod_revision
+        earlier_bytes = sum(each.ByteSize() for each in events if each.kv.mod_revision < last)
+        assert earlier_bytes <= keyspace.limits.max_chunk_bytes
+        for event in events:
+            change = missing.popleft()
+            if change.kv is None:
+                expected = Event(
+                    type="DELETE", kv={"key": change.key, "mod_revision": change.revision}
+                )
+            else:
+                expected = Event.FromString(change.kv)
+            may_lack_prev_kv = change.revision <= keyspace.physically_compacted_revision
+            if watcher.event_filter.prev_kv and (event.HasField("prev_kv") or not may_lack_prev_kv):
+                expected.MergeFromString(b"\x1a" + change.previous[1:] if change.previous else b"")
+            assert event == expected
+        assert not missing or missing[0].revision > last, "a split transaction"
+        assert max(last, self.header_revisions.get(watcher, 0)) <= chunk.revision
+        assert chunk.revision <= keyspace.revision
+        self.header_revisions[watcher] = chunk.revision
+        self.scenario.event_count += len(events)
+        self.capacity -= 1
+
+    def on_compacted(self, watcher: Watcher, revision: int, /) -> None:
+        assert watcher in self.scenario.may_be_compacted
+        assert watcher.next_revision < revision == self.scenario.keyspace.compacted_revision
+        del self.missing[watcher]
+        if self.scenario.random.random() < 0.2:
+            self.close()
+
+    def on_read_error(self, _watcher: Watcher, error: Exception, /) -> None:
+        raise error
+
+    def on_too_large(self, watcher: Watcher, /) -> None:
+        raise AssertionError(f"{watcher} has too large events")
+
+    def on_caught_up(self) -> None:
+        """Answers a progress request as the Watch service does."""
+        hub = self.scenario.hub
+        if self.progress_revision and not hub.has_unsynced(self):
+            if hub.synced_revision < self.progress_revision or hub.is_broadcasting:
+                hub.notify_after_broadcast(self)
+            else:
+                self.progress_revision = 0
+                self.check()
+
+    def close(self) -> None:
+        watchers = list(self.missing)
+        self.missing.clear()
+        self.progress_revision = 0
+        if watchers:
+            self.scenario.hub.remove_all(self, watchers)
+
+    def check(self) -> None:
+        """Checks what progress notifications rely on."""
+        hub = self.scenario.hub
+        assert hub.has_unsynced(self) == any(not each.synced for each in self.missing)
+        for watcher, missing in self.missing.items():
+            assert watcher.sent_since_progress == (watcher in self.header_revisions)
+            if missing:
+                assert missing[0].revision >= watcher.next_revision
+                assert missing[0].revision > hub.synced_revision or not watcher.synced
 
 
 class WatchScenario:
-    """A keyspace, its model, and watching clients."""
+    """Random writes and clients on a hub with tiny limits. A plain list has every change."""
 
-    def __init__(self, harness: KeyspaceHarness) -> None:
-        self.harness = harness
-        self.model = KeyspaceModel(set(LEASES))
-        self.hub = WatchHub(harness.keyspace)
-        self.clients = [RecordingSink() for _ in range(4)]
+    def __init__(self, directory: Path, seed: int) -> None:
+        self.random = Random(seed)
+        choice = self.random.choice
+        self.harness = open_harness(
+            directory,
+            watchers_per_step=choice((1, 2, 3)),
+            max_queued_bytes=choice((1000, 1 << 24)),
+            max_prev_kv_bytes=choice((100, 1 << 24)),
+            max_recent_events_bytes=choice((3000, 200_000, 3 << 20)),
+            history_batch_revisions=choice((2, 5, 50)),
+        )
+        self.keyspace = self.harness.keyspace
+        self.changes: list[Change] = []
+        self.live: dict[bytes, bytes | None] = {}
+        self.hub = WatchHub(self.keyspace, TickingClock(0.01))  # each step ends a time slice
+        self.streams = [CheckingStream(self) for _ in range(3)]
+        self.filters = [self.new_filter() for _ in range(3)]
         self.start_revisions: dict[Watcher, int] = {}
-        self.removed: dict[Watcher, int] = {}
+        self.was_synced: set[Watcher] = set()
+        self.may_be_compacted: set[Watcher] = set()
+        self.event_count = 0
+        self.errors: list[dict[str, Any]] = []
+        asyncio.get_running_loop().set_exception_handler(lambda _, each: self.errors.append(each))
 
-    async def run_step(self, step: Any) -> None:
-        match step:
-            case ("watch", selection, client, offset):
-                first = max(1, self.model.revision + offset)
-                watcher = Watcher(len(self.start_revisions), selection, first, self.clients[client])
-                self.start_revisions[watcher] = first
-                self.hub.add(watcher)
-            case ("unwatch", number):
-                present = [w for w in self.start_revisions if not self.has_ended(w)]
-                if present:
-                    watcher = present[number % len(present)]
-                    self.hub.remove(watcher)
-                    self.record_removal(watcher)
-            case ("disconnect", number):
-                client = self.clients[number]
-                present = [
-                    w for w in self.start_revisions if w.sink is client and not self.has_ended(w)
-                ]
-                self.hub.remove_all(client, present)
-                for watcher in present:
-                    self.record_removal(watcher)
-            case ("capacity", client, capacity):
-                self.clients[client].capacity = capacity
-                self.hub.on_writable(self.clients[client])
-            case ("yield",):
-                await asyncio.sleep(0)
-            case ("compact", back, swept):
-                if self.model.compacted < self.model.revision - back:
-                    self.model.compact(self.model.revision - back)
-                    self.harness.compact(self.model.compacted)
-                    if swept:
-                        self.harness.compact_physically()
-            case ("snapshot", requests, back):
-                # The snapshot is from a member that has applied more, and may have compacted unseen
-                # events.
-                ahead = self.harness.copy()
-                for request in requests:
-                    execute_on_model(self.model, request)
-                    ahead.execute(request)
-                ahead.keyspace.write()
-                if back is not None and self.model.compacted < self.model.revision - back:
-                    self.model.compact(self.model.revision - back)
-                    ahead.compact(self.model.compacted)
-                    ahead.compact_physically()
-                seen = self.harness.keyspace.revision
-                self.harness.install_snapshot(ahead)
-                self.hub.on_snapshot_installed(seen)
-            case _:
-                for request in step:
-                    execute_on_model(self.model, request)
-                    self.harness.execute(request)
-                self.harness.keyspace.write()
-                self.hub.notify()
+    def close(self) -> None:
+        self.disconnect_all()
+        self.harness.close()
 
-    def sink(self, watcher: Watcher) -> RecordingSink:
-        assert isinstance(watcher.sink, RecordingSink)
-        return watcher.sink
+    async def run(self, step_count: int) -> None:
+        client_steps = {
+            self.watch: 15,
+            self.unwatch: 2,
+            self.congest: 6,
+            self.request_progress: 3,
+            self.disconnect: 0.5,
+            self.disconnect_all: 0.5,
+        }
+        steps: dict[Callable[[], Awaitable[None] | None], float] = {
+            self.write: 25,
+            self.write_in_bulk: 6,
+            self.write_large_value: 0.5,
+            self.iterate: 25,
+            self.settle: 8,
+            self.compact: 3,
+            self.install_snapshot: 0.15,
+        }
+        steps.update(client_steps.items())
+        # Half-done work is the most fragile. Each seed interrupts it in two ways of its own.
+        interruptions = self.random.sample(list(client_steps), 2)
+        for _ in range(step_count):
+            (step,) = self.random.choices(list(steps), list(steps.values()))
+            if self.hub.is_broadcasting and self.random.random() < 0.4:
+                step = self.random.choice(interruptions)
+            if (waiting := step()) is not None:
+                await waiting
+            self.check()
+        self.watch()
+        await self.settle()
+        self.disconnect_all()
+        await self.settle()
+        assert not cached_batches(self.hub)
 
-    def record_removal(self, watcher: Watcher) -> None:
-        self.removed[watcher] = len(self.sink(watcher).received.get(watcher, []))
-
-    def has_ended(self, watcher: Watcher) -> bool:
-        return watcher in self.removed or watcher in self.sink(watcher).compacted_at
-
-    async def catch_up(self) -> None:
-        for client in self.clients:
-            client.capacity = 1_000_000
-            self.hub.on_writable(client)
-        while self.hub.unsynced_count or self.hub.synced_revision < self.harness.keyspace.revision:
-            await asyncio.sleep(0)
-
-    def check_synced_revision(self) -> None:
-        """Checks that each client without unsynced watchers has all events up to the synced
-        revision.
-        """
-        settled = self.hub.synced_revision
-        assert settled <= self.harness.keyspace.revision
-        for watcher, first in self.start_revisions.items():
-            if not self.has_ended(watcher) and not self.hub.has_unsynced(self.sink(watcher)):
-                wanted = [
-                    each
-                    for each in expected_events(self.model, watcher, first)
-                    if each[0] <= settled
-                ]
-                assert len(self.sink(watcher).received.get(watcher, [])) >= len(wanted)
+    @property
+    def watchers(self) -> list[Watcher]:
+        return [watcher for stream in self.streams for watcher in stream.missing]
 
     def check(self) -> None:
-        for watcher, first in self.start_revisions.items():
-            client = self.sink(watcher)
-            seen = client.received.get(watcher, [])
-            wanted = expected_events(self.model, watcher, first)
-            plain = [(revision, Event(type=event.type, kv=event.kv)) for revision, event in seen]
-            if watcher in self.removed:
-                assert len(seen) == self.removed[watcher], "delivered after the end"
-            if self.has_ended(watcher):
-                assert plain == wanted[: len(seen)]
-            else:
-                assert plain == wanted
-            self.check_prev_kv(watcher, seen)
-            if watcher in client.compacted_at:
-                compacted = client.compacted_at[watcher]
-                assert not seen or seen[-1][0] < compacted
-                lacks = wanted[len(seen) :]
-                assert first <= compacted or (lacks and lacks[0][0] < compacted)
+        assert not self.errors
+        watchers = self.watchers
+        synced = [each for each in watchers if each.synced]
+        self.was_synced.update(synced)
+        assert (len(self.hub), self.keyspace.has_watchers) == (len(watchers), bool(watchers))
+        assert self.hub.unsynced_count == len(watchers) - len(synced)
+        assert self.hub.events_delivered == self.event_count
+        assert self.hub.synced_revision <= self.keyspace.revision
+        if not self.hub.is_purging:
+            assert self.hub.range_count == len({each.event_filter[:2] for each in synced})
+        for stream in self.streams:
+            stream.check()
 
-    def check_prev_kv(self, watcher: Watcher, seen: list[tuple[int, Event]]) -> None:
-        """Checks that events have `prev_kv` if requested, unless compaction may have removed it."""
-        previous = {
-            (change.revision, change.event.kv.key, change.event.type): change.previous
-            for change in self.model.changes
+    async def iterate(self) -> None:
+        await asyncio.sleep(0)
+
+    async def settle(self) -> None:
+        """Checks that without congestion, every watcher soon has all its events."""
+        self.hub.notify()
+        for stream in self.streams:
+            if stream.congested:
+                stream.capacity = 1
+                self.hub.on_writable(stream)
+            stream.capacity = 1_000_000
+        hub = self.hub
+        for _ in range(20_000):
+            if hub.synced_revision == self.keyspace.revision and not (
+                hub.unsynced_count or hub.is_purging
+            ):
+                break
+            await asyncio.sleep(0)
+            assert not self.errors
+        else:
+            pytest.fail("the watchers do not catch up")
+        self.check()
+        for stream in self.streams:
+            assert not any(stream.missing.values())
+            assert not (stream.missing and stream.progress_revision), "no progress notification"
+        key = self.random.choice(KEYS)
+        assert {each for group in hub.watchers_of(key) for each in group} == {
+            each for each in self.watchers if contains(each.event_filter[:2], key)
         }
-        for revision, event in seen:
-            if not watcher.event_filter.prev_kv:
-                assert not event.HasField("prev_kv")
-                continue
-            was = previous[revision, event.kv.key, event.type]
-            if event.HasField("prev_kv"):
-                assert event.prev_kv == was
-            else:
-                assert was is None or revision <= self.model.compacted
+
+    # Clients.
+
+    def new_filter(self) -> WatchFilter:
+        start, end = sorted(self.random.sample((*KEYS, b"m010", b"m020"), 2))
+        puts, deletes, prev_kv = (self.random.random() < share for share in (0.85, 0.85, 0.5))
+        ends = (end, end, None, start + b"\0")
+        return WatchFilter(start, self.random.choice(ends), puts, deletes, prev_kv)
+
+    def watch(self) -> None:
+        """Adds a few watchers, which often share their stream, filter or start revision."""
+        choice = self.random.choice
+        stream = choice(self.streams)
+        first = max(1, self.keyspace.revision + choice((-40, -9, -3, -1, 0, 1, 1, 1, 1, 2, 4)))
+        shared = choice(self.filters)
+        for _ in range(choice((1, 2, 4))):
+            watcher = Watcher(0, choice((shared, shared, self.new_filter())), first, stream)
+            self.start_revisions[watcher] = first
+            stream.missing[watcher] = deque(self.select(watcher, self.changes))
+            if first < self.keyspace.compacted_revision:
+                self.may_be_compacted.add(watcher)
+            self.hub.add(watcher)
+
+    def select(self, watcher: Watcher, changes: list[Change]) -> list[Change]:
+        start, end, puts, deletes, _ = watcher.event_filter
+        first = bisect_left(changes, (self.start_revisions[watcher],))
+        return [
+            change
+            for change in changes[first:]
+            if start <= change.key
+            and (end is None or change.key < end)
+            and (deletes if change.kv is None else puts)
+        ]
+
+    def unwatch(self) -> None:
+        stream = self.random.choice(self.streams)
+        if stream.missing:
+            watcher = self.random.choice(list(stream.missing))
+            del stream.missing[watcher]
+            self.hub.remove(watcher)
+
+    def disconnect(self) -> None:
+        self.random.choice(self.streams).close()
+
+    def disconnect_all(self) -> None:
+        for stream in self.streams:
+            stream.close()
+
+    def congest(self) -> None:
+        stream = self.random.choice(self.streams)
+        was_congested = stream.congested
+        stream.capacity = self.random.choice((0, 0, 1, 2, 5, 1000))
+        if was_congested and not stream.congested:
+            self.hub.on_writable(stream)
+
+    def request_progress(self) -> None:
+        stream = self.random.choice(self.streams)
+        if stream.missing:
+            stream.progress_revision = self.keyspace.revision
+            stream.on_caught_up()
+
+    # The keyspace.
+
+    def transact(self, keyspace: Keyspace, puts: dict[bytes, int], deletes: list[bytes]) -> None:
+        """Puts values of the given sizes, and then deletes keys, sometimes in bulk."""
+        revision = keyspace.revision + 1
+        changes = []
+        deletes = sorted(key for key in deletes if self.live.get(key) or key in puts)
+        if deletes and not puts and (len(deletes) > 100 or self.random.random() < 0.3):
+            keyspace.write()
+            keyspace.bulk_delete(run_to_completion(keyspace.stage_delete(deletes)))
+        else:
+            for key, size in puts.items():
+                keyspace.put(key, bytes(size), 0)
+                changes.append(Change(revision, key, keyspace.get(key), self.live.get(key)))
+            for key in deletes:
+                keyspace.delete(key)
+        keyspace.end_txn()
+        keyspace.write()
+        changes += [Change(revision, key, None, self.live.get(key)) for key in deletes]
+        self.live.update((change.key, change.kv) for change in changes)
+        self.changes += changes
+        for stream in self.streams:
+            for watcher, missing in stream.missing.items():
+                missing += self.select(watcher, changes)
+        if self.random.random() < 0.8:  # otherwise the log entry has more requests
+            self.hub.notify()
+
+    def write(self, keyspace: Keyspace | None = None) -> None:
+        choice = self.random.choice
+        for _ in range(choice((1, 1, 2, 6))):
+            put_count, delete_count = choice(
+                ((1, 0), (1, 0), (1, 0), (0, 1), (0, 4), (3, 0), (3, 3))
+            )
+            puts = {choice(KEYS): choice((0, 1, 130, 1100)) for _ in range(put_count)}
+            self.transact(keyspace or self.keyspace, puts, self.random.sample(KEYS, delete_count))
+
+    def write_in_bulk(self) -> None:
+        """Puts or deletes so many keys that their events take several steps."""
+        keys = [b"m%03d" % number for number in range(260)]
+        if self.live.get(keys[0]):
+            self.transact(self.keyspace, {}, keys)
+        else:
+            self.transact(self.keyspace, dict.fromkeys(keys, 1), [])
+
+    def write_large_value(self) -> None:
+        self.transact(self.keyspace, {b"b": self.random.choice((600_000, 1_100_000))}, [])
+
+    def compact(self) -> None:
+        """Like the compactor, it deletes no event that an up-to-date watcher needs."""
+        revision = self.keyspace.revision - self.random.choice((0, 1, 5, 30))
+        if revision > max(1, self.keyspace.compacted_revision) and self.random.random() < 0.6:
+            self.harness.compact(revision)
+            self.may_be_compacted.update(set(self.watchers) - self.was_synced)
+        if not self.hub.needs_events_up_to(self.keyspace.compacted_revision):
+            self.harness.compact_physically()
+            self.may_be_compacted.update(each for each in self.watchers if each.sink.congested)
+
+    def install_snapshot(self) -> None:
+        """The snapshot's member has applied more, and may have compacted unseen events."""
+        revision = self.keyspace.revision
+        ahead = self.harness.copy()
+        if self.random.random() < 0.8:
+            self.write(ahead.keyspace)
+        if self.random.random() < 0.3:
+            ahead.compact(ahead.keyspace.revision)
+            ahead.compact_physically()
+        self.may_be_compacted.update(self.watchers)
+        self.harness.install_snapshot(ahead)
+        self.hub.on_snapshot_installed(revision)
+
+
+async def run_scenario(seed: int) -> None:
+    with fresh_directory() as directory, closing(WatchScenario(directory, seed)) as scenario:
+        await scenario.run(250)
+
+
+@pytest.mark.parametrize("seed", range(12))
+async def test_every_watcher_gets_its_events_once_and_in_order(
+    monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    monkeypatch.undo()  # so that a seed does the same in the compiled build
+    await run_scenario(seed)
 
 
 @FEWER_EXAMPLES
-@given(st.lists(steps, min_size=25, max_size=50))
+@given(st.integers(0, 1 << 32))
 @pytest.mark.medium
-def test_every_watcher_gets_its_events_once_and_in_order(script: list[Any]) -> None:
-    async def test() -> None:
-        with fresh_directory() as directory, closing(open_harness(directory, LEASES)) as harness:
-            scenario = WatchScenario(harness)
-            for step in script:
-                await scenario.run_step(step)
-                scenario.check_synced_revision()
-            await scenario.catch_up()
-            scenario.check()
-            assert len(scenario.hub) == sum(
-                not scenario.has_ended(watcher) for watcher in scenario.start_revisions
-            )
-            for watcher in scenario.start_revisions:
-                if not scenario.has_ended(watcher):
-                    scenario.hub.remove(watcher)
-            assert not harness.keyspace.has_watchers, "no changes are collected without watchers"
-            while (
-                scenario.hub._removed_watchers
-            ):  # on a busy machine, this takes several time slices
-                await asyncio.sleep(0)
-            assert not scenario.hub._groups
-            assert not cached_batches(scenario.hub)
-
-    asyncio.run(test())
+def test_every_watcher_gets_its_events_with_fresh_seeds(seed: int) -> None:
+    asyncio.run(run_scenario(seed))
 
 
 def put_many(harness: KeyspaceHarness, hub: WatchHub, count: int, value: bytes = b"v") -> None:
@@ -710,3 +878,225 @@ async def test_prev_kv_of_a_key_that_changes_twice_is_from_before_the_txn(tmp_pa
         site.hub.notify()
         await until(lambda: sink.received, "the events")
         assert [event.prev_kv.value for _, event in sink.received[site.watcher]] == [b"v", b"v"]
+
+
+class LoggingSink(RecordingSink):
+    """Also records cancellations, multicasts and calls of `on_caught_up`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.calls: list[object] = []
+
+    def revisions(self) -> dict[int, list[int]]:
+        """Returns the revisions of the received events, by watcher ID."""
+        return {key.id: [each for each, _ in seen] for key, seen in self.received.items()}
+
+    def multicast(self, watchers: list[Watcher], chunk: EventChunk, /) -> None:
+        self.calls.append(("multicast", len(watchers)))
+        super().multicast(watchers, chunk)
+
+    def on_read_error(self, watcher: Watcher, error: Exception, /) -> None:
+        self.calls.append((watcher.id, error))
+
+    def on_too_large(self, watcher: Watcher, /) -> None:
+        self.calls.append((watcher.id, "too large"))
+
+    def on_caught_up(self) -> None:
+        self.calls.append("caught up")
+
+
+async def run_iterations(count: int = 100) -> None:
+    for _ in range(count):
+        await asyncio.sleep(0)
+
+
+WITH_PREV_KV = WatchFilter(b"\x00", None, prev_kv=True)
+
+
+@pytest.mark.parametrize(
+    ("error", "is_live"),
+    [(BackendIOError(), False), (BackendIOError(), True), (ZeroDivisionError(), False)],
+)
+async def test_read_error_cancels_only_the_watcher_that_needs_the_row(
+    tmp_path: Path, error: Exception, is_live: bool
+) -> None:
+    def fail() -> None:
+        raise error
+
+    reported: list[BackendError] = []
+    logged: list[object] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, it: logged.append(it["exception"]))
+    with closing(open_harness(tmp_path, watchers_per_step=2)) as harness:
+        harness.keyspace.subscribe_to_read_errors(reported.append)
+        harness.keyspace.disk.start(ThreadPoolExecutor(1), delay_read=fail)
+        hub = WatchHub(harness.keyspace)
+        sink = LoggingSink()
+        for _ in range(1 if is_live else 2):
+            put_many(harness, hub, 1)
+        hub.add(Watcher(0, WITH_PREV_KV, 3, sink))
+        hub.add(Watcher(1, WATCH_ALL_KEYS, 3, sink))
+        put_many(harness, hub, 1 if is_live else 0)
+        await run_iterations()
+        assert (sink.calls, sink.revisions(), len(hub)) == ([(0, error), "caught up"], {1: [3]}, 1)
+        assert (reported, logged) == (
+            ([error], []) if isinstance(error, OSError) else ([], [error])
+        )
+
+
+async def test_watcher_catches_up_if_a_large_transaction_cannot_be_loaded(tmp_path: Path) -> None:
+    class UnreadableChanges:
+        def __iter__(self) -> Iterator[KeyChange]:
+            raise BackendIOError
+
+    with closing(open_harness(tmp_path)) as harness:
+        hub = WatchHub(harness.keyspace)
+        sink = LoggingSink()
+        hub.add(Watcher(0, WatchFilter(b"a", b"b"), 2, sink))
+        for key in b"z", b"a":
+            hub.notify()
+            harness.execute(PutRequest(key=key))
+        harness.keyspace.write()
+        harness.compact(3)
+        harness.compact_physically()
+        harness.keyspace.undelivered_txns = [(3, UnreadableChanges())]
+        hub.notify()
+        await run_iterations()
+        assert (sink.calls, sink.revisions()) == (["caught up"], {0: [3]})
+
+
+async def test_revision_with_too_large_previous_values_cancels_its_watcher(tmp_path: Path) -> None:
+    with closing(open_harness(tmp_path)) as harness:
+        harness.keyspace.responses.max_txn_bytes = 100
+        hub = WatchHub(harness.keyspace)
+        sink = LoggingSink()
+        put_many(harness, hub, 2, bytes(100))
+        hub.add(Watcher(0, WITH_PREV_KV, 3, sink))
+        hub.add(Watcher(1, WATCH_ALL_KEYS, 4, sink))
+        await run_iterations()
+        sink.calls.clear()
+        harness.execute(DeleteRangeRequest(key=b"k", range_end=b"l"))
+        put_many(harness, hub, 1)
+        await run_iterations()
+        assert sink.calls == [(0, "too large"), "caught up"]
+        assert (sink.revisions(), len(hub)) == ({0: [3], 1: [4, 4, 5]}, 1)
+
+
+async def test_watcher_may_be_removed_at_any_point_of_its_catch_up(tmp_path: Path) -> None:
+    """It gets nothing afterwards, not even the cancellation that its last revision causes."""
+    with closing(open_harness(tmp_path, watchers_per_step=3)) as harness:
+        harness.keyspace.responses.max_txn_bytes = 100
+        hub = WatchHub(harness.keyspace, TickingClock(1.0))
+        put_many(harness, hub, 2, bytes(100))
+        harness.execute(DeleteRangeRequest(key=b"k", range_end=b"l"))
+        harness.keyspace.write()
+        for iterations, position in product(range(25), range(2)):
+            sink = LoggingSink()
+            watchers = [Watcher(1, WATCH_ALL_KEYS, 2, sink)]
+            watchers.insert(position, removed := Watcher(0, WITH_PREV_KV, 2, sink))
+            for watcher in watchers:
+                hub.add(watcher)
+            await run_iterations(iterations)
+            if (0, "too large") not in sink.calls:
+                hub.remove(removed)
+            before = sink.revisions().get(0), sink.calls.count((0, "too large"))
+            await run_iterations(30)
+            assert (sink.revisions().get(0), sink.calls.count((0, "too large"))) == before
+            assert (sink.revisions()[1], sink.calls.count("caught up")) == ([2, 3, 4, 4], 1)
+            assert len(hub) == 1
+            hub.remove(watchers[1 - position])
+
+
+async def test_small_events_are_multicast_to_a_bounded_number_of_watchers(tmp_path: Path) -> None:
+    with closing(open_harness(tmp_path, watchers_per_step=3)) as harness:
+        hub = WatchHub(harness.keyspace, TickingClock(1.0))
+        sink = LoggingSink()
+        for number in range(8):
+            hub.add(Watcher(number, WATCH_ALL_KEYS, 2, sink))
+        for size in 1, 1, 2000:
+            put_many(harness, hub, 1, bytes(size))
+            assert hub.events_delivered % 8 == 3
+            await run_iterations()
+        assert sink.calls == [("multicast", 3), ("multicast", 3), ("multicast", 2)] * 2
+        assert sink.revisions() == {number: [2, 3, 4] for number in range(8)}
+
+
+@pytest.mark.parametrize(
+    ("queued_bytes", "unsynced"), [(1000, []), (1001, [2]), (2000, [2]), (2001, [0, 1, 2])]
+)
+async def test_long_queue_cuts_a_broadcast_short_and_a_longer_one_is_dropped(
+    tmp_path: Path, queued_bytes: int, unsynced: list[int]
+) -> None:
+    with closing(open_harness(tmp_path, max_chunk_bytes=10_000)) as harness:
+        hub = WatchHub(harness.keyspace, TickingClock(1.0))
+        sink = LoggingSink()
+        watchers = [Watcher(n, WatchFilter(b"a%d" % n, None), 2, sink) for n in range(3)]
+        for watcher in watchers:
+            hub.add(watcher)
+        for size in 1000, 1000, queued_bytes:
+            delivered = hub.events_delivered
+            put_many(harness, hub, 2)
+            while hub.events_delivered < delivered + 4:
+                await asyncio.sleep(0)
+            put_many(harness, hub, 1, bytes(size - watch_events.CHANGE_OVERHEAD_BYTES - 16))
+            await run_iterations()
+        assert [each.id for each in watchers if each.unsynced_at is not None] == unsynced
+        assert sink.revisions() == {number: list(range(2, 11)) for number in range(3)}
+
+
+async def test_compaction_waits_only_for_the_revisions_that_up_to_date_watchers_lack(
+    tmp_path: Path,
+) -> None:
+    with closing(open_harness(tmp_path)) as harness:
+        clock = ManualClock()
+        hub = WatchHub(harness.keyspace, clock)
+        sink = LoggingSink()
+        sink.capacity = 0
+
+        def needed() -> list[int]:
+            return [revision for revision in (1, 2, 3) if hub.needs_events_up_to(revision)]
+
+        put_many(harness, hub, 1)
+        hub.add(Watcher(0, WATCH_ALL_KEYS, 2, sink))
+        hub.add(Watcher(1, WATCH_ALL_KEYS, 3, sink))
+        harness.execute(PutRequest(key=b"k"))
+        assert needed() == [3], "it is not broadcast yet"
+        put_many(harness, hub, 0)
+        await run_iterations()
+        assert needed() == [3], "the stream may be about to drain"
+        clock.now += 60
+        assert needed() == []
+        sink.capacity = 100
+        assert needed() == [3]
+        hub.on_writable(sink)
+        await run_iterations()
+        assert needed() == []
+        assert [each.first_revision for each in cached_batches(hub)] == [3, 3], "none is loaded"
+
+
+async def test_progress_waits_for_the_events_of_a_snapshot_that_interrupts_a_broadcast(
+    tmp_path: Path,
+) -> None:
+    with closing(open_harness(tmp_path)) as harness:
+        hub = WatchHub(harness.keyspace, TickingClock(1.0))
+        sink, idle, closed = (LoggingSink() for _ in range(3))
+        for number in range(5):
+            hub.add(Watcher(number, WATCH_ALL_KEYS, 2, sink))
+        hub.add(Watcher(0, WATCH_ALL_KEYS, 100, idle))
+        for _ in range(2):
+            put_many(harness, hub, 1)
+        for waiter in idle, closed:
+            hub.notify_after_broadcast(waiter)
+        hub.remove_all(closed, [])
+        seen: list[tuple[int, bool]] = []
+        vars(idle)["on_caught_up"] = lambda: seen.append((hub.unsynced_count, hub.is_broadcasting))
+        leader = harness.copy()
+        leader.execute(PutRequest(key=b"k0"))
+        leader.compact(4)
+        leader.compact_physically()
+        harness.install_snapshot(leader)
+        hub.on_snapshot_installed(3)
+        await run_iterations()
+        put_many(harness, hub, 1)
+        await run_iterations()
+        assert (seen, closed.calls) == ([(5, False)], [])
+        assert sink.revisions() == {number: [2, 3, 4, 5] for number in range(5)}

@@ -1,0 +1,133 @@
+"""The size limits, memory reservations and steps of a range. `test_txn_executor` checks results."""
+
+from typing import Any
+
+import pytest
+
+from rusd.mvcc.execution.ranges import PAUSED_ROWS_BYTES, read_range
+from rusd.mvcc.store.errors import ResponseTooLargeError
+from rusd.mvcc.store.historical_view import PAUSED_SCAN_BYTES
+from rusd.mvcc.store.keyspace import Keyspace
+from rusd.pb.rpc_pb2 import RangeRequest, RangeResponse
+from rusd.runtime.steps import run_to_completion
+from tests.support.mvcc.keyspace_harness import sending_to
+from tests.support.mvcc.numbered_keys import put_numbered
+from tests.support.mvcc.slow_disk import TickingClock
+
+_MIB = 1 << 20
+_HEADER = RangeResponse(header={"revision": 7}).SerializeToString()
+
+
+def listing(**options: Any) -> RangeRequest:
+    return RangeRequest(key=b"k", range_end=b"l", **options)
+
+
+def read(keyspace: Keyspace, request: RangeRequest) -> tuple[RangeResponse, list[int]]:
+    """Returns the response and the reservations."""
+    reserved: list[int] = []
+    body = run_to_completion(read_range(keyspace, request, _HEADER, reserved.append))
+    assert body.startswith(_HEADER)
+    return RangeResponse.FromString(body), reserved
+
+
+def keys_of(response: RangeResponse) -> list[bytes]:
+    return [kv.key for kv in response.kvs]
+
+
+def test_range_is_rejected_if_its_key_values_exceed_the_limit(keyspace: Keyspace) -> None:
+    for size in 88, 1986:
+        for request in listing(), listing(sort_order="DESCEND"):
+            put_numbered(keyspace, 200, size)
+            total = 200 * len(keyspace.get(b"k0000") or b"")
+            for max_bytes in 1, total // 2, total - 1:
+                keyspace.responses.max_range_bytes = max_bytes
+                with pytest.raises(ResponseTooLargeError):
+                    read(keyspace, request)
+            keyspace.responses.max_range_bytes = total
+            response, reserved = read(keyspace, request)
+            assert len(response.kvs) == 200
+            assert sum(reserved) < total + 100_000
+
+
+def test_memory_is_reserved_early_and_close_to_what_the_read_holds(keyspace: Keyspace) -> None:
+    keys = put_numbered(keyspace, 500, 2000)
+    size = 500 * 2014
+    for is_cached in False, True:
+        assert all(map(keyspace.state.is_cached, keys)) == is_cached
+        response, reserved = read(keyspace, listing())
+        assert keys_of(response) == keys
+        assert reserved == [response.ByteSize() if is_cached else size * 9 // 8 + 500 * 50]
+    put_numbered(keyspace, 1, prefix=b"z")
+    for request, low, high in (
+        (listing(count_only=True), 1, 20),
+        (listing(revision=2, count_only=True), PAUSED_SCAN_BYTES, PAUSED_SCAN_BYTES + 20),
+        (listing(revision=3, count_only=True), 1, 20),
+        (RangeRequest(key=keys[0], revision=2), 2000, 2100),
+        (RangeRequest(key=b"k", range_end=b"k", revision=2), 1, 20),
+        (listing(sort_target="MOD", keys_only=True), 500 * 253, 500 * 320),
+        (listing(sort_target="VALUE", keys_only=True), size, size * 1.3),
+        (
+            listing(sort_target="VALUE", sort_order="ASCEND", keys_only=True, limit=1),
+            10_000,
+            25_000,
+        ),
+    ):
+        assert low <= sum(read(keyspace, request)[1]) <= high, request
+    keyspace.now = TickingClock(1.0)
+    paused = sum(read(keyspace, listing(sort_order="DESCEND", keys_only=True))[1])
+    assert 500 * 250 <= paused - PAUSED_ROWS_BYTES <= 500 * 320
+
+
+def test_response_of_many_megabytes_is_complete_and_is_not_cached(keyspace: Keyspace) -> None:
+    keys = put_numbered(keyspace, 20, _MIB)
+    response, reserved = read(keyspace, listing(limit=17))
+    assert (keys_of(response), response.more, response.count) == (keys[:17], True, 20)
+    assert 17 * _MIB < sum(reserved) < 20 * _MIB
+    assert not any(map(keyspace.state.is_cached, keys))
+    keyspace.responses.max_range_bytes = 1000
+    by_value: dict[str, Any] = {"sort_target": "VALUE", "sort_order": "ASCEND", "keys_only": True}
+    assert keys_of(read(keyspace, listing(**by_value, limit=1))[0]) == keys[:1]
+    with pytest.raises(ResponseTooLargeError):  # the values exceed the sort buffer
+        read(keyspace, listing(**by_value))
+    keyspace.responses.max_range_bytes = 21 * _MIB
+    assert keys_of(read(keyspace, listing(**by_value))[0]) == keys
+
+
+def test_keys_only_range_does_not_fill_the_value_cache(keyspace: Keyspace) -> None:
+    keys = put_numbered(keyspace, 20)
+    read(keyspace, listing(keys_only=True))
+    assert not any(map(keyspace.state.is_cached, keys))
+
+
+def test_stream_sends_chunks_that_are_bounded_in_keys_and_bytes(keyspace: Keyspace) -> None:
+    for count, size, limit, sizes in (
+        (7, 256 * 1024 - 16, 0, [3, 3, 1]),
+        (2100, 10, 2000, [1000, 1000]),
+    ):
+        keys = put_numbered(keyspace, count, size)
+        chunks: list[bytes] = []
+        reserved: list[int] = []
+        steps = read_range(
+            keyspace, listing(limit=limit), b"", reserved.append, sending_to(chunks), 5
+        )
+        last = run_to_completion(steps)
+        responses = list(map(RangeResponse.FromString, [*chunks, last]))
+        assert [len(each.kvs) for each in responses] == sizes
+        assert [key for each in responses for key in keys_of(each)] == keys[: sum(sizes)]
+        assert (responses[-1].count, responses[-1].more) == (count + 5, bool(limit))
+        assert reserved == [3 * _MIB // 2]
+
+
+def test_range_yields_only_when_its_time_is_over_and_stops_at_its_limit(keyspace: Keyspace) -> None:
+    put_numbered(keyspace, 600)
+    for request, least, most in (
+        (listing(keys_only=True), 4, 10),
+        (listing(max_mod_revision=1), 4, 10),
+        (listing(min_mod_revision=1, limit=1), 0, 0),
+        (listing(sort_target="MOD", limit=1), 0, 0),
+        (listing(sort_target="VALUE", sort_order="ASCEND", limit=1), 600, 620),
+    ):
+        keyspace.now = TickingClock(0.0)
+        assert not list(read_range(keyspace, request))
+        keyspace.now = TickingClock(1.0)
+        assert least <= len(list(read_range(keyspace, request))) <= most, request
