@@ -3,6 +3,7 @@
 import random
 from contextlib import closing
 from dataclasses import replace
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -141,6 +142,17 @@ def test_fast_path_leaves_other_failure_reads_to_protobuf(read: RangeRequest) ->
     request = kubernetes_update(b"k", b"v", 5, 0)
     request.failure.append(RequestOp(request_range=read))
     assert parse_fast_path_txn(request.SerializeToString()) is None
+
+
+def test_txn_parser_notices_any_byte_that_is_off_by_one() -> None:
+    two_puts = multi_put(PutRequest(key=b"a", value=b"v", lease=7), PutRequest(key=b"b"))
+    for request in kubernetes_update(b"k", b"v", 5, 7, b"k"), two_puts:
+        valid = request.SerializeToString()
+        assert parse_fast_path_txn(valid) is not None
+        for at, change in product(range(len(valid)), (-1, 1)):
+            message = valid[:at] + bytes([valid[at] + change]) + valid[at + 1 :]
+            if (found := parse_fast_path_txn(message)) is not None:
+                assert to_txn_request(found) == TxnRequest.FromString(message)
 
 
 class MessageMutator:

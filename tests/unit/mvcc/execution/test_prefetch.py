@@ -64,7 +64,7 @@ def test_fetches_are_bounded_in_rows_and_bytes(
     keyspace: Keyspace, count: int, size: int, fetches: list[int]
 ) -> None:
     keys = put_numbered(keyspace, count, size)
-    assert fetch_sizes(keyspace, load_values(keyspace, keys)) == fetches
+    assert fetch_sizes(keyspace, load_values(keyspace, [b"missing", *keys])) == fetches
     assert cached(keyspace, keys) == keys
     rows = [(key, keyspace.state.index.get(key) or b"") for key in keys]
     scan = RangeSlice(keyspace, reads_values=True)
@@ -94,6 +94,7 @@ def test_scans_fetch_only_the_large_values_that_they_will_read(keyspace: Keyspac
         (read(limit=5), [4]),
         (read(limit=5, send=sending_to([])), [4]),
         (read(keys_only=True), []),
+        (read(keys_only=True, revision=2), [19]),
         (read(keys_only=True, sort_target="MOD"), []),
         (read(keys_only=True, sort_target="VALUE"), [19]),
         (read(limit=5, sort_target="MOD"), [4]),
@@ -104,3 +105,4 @@ def test_scans_fetch_only_the_large_values_that_they_will_read(keyspace: Keyspac
     rows = [(b"small", bytes(100)), (b"k0000", keyspace.state.index.get(b"k0000") or b"")]
     selection = SelectionSlice(keyspace, rows, reads_values=True)
     assert fetch_sizes(keyspace, selection.pause_after(b"", 2)) == [1]
+    assert list(selection.pause_after(b"", 1)) == [None]

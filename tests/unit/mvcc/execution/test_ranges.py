@@ -1,5 +1,6 @@
 """The size limits, memory reservations and steps of a range. `test_txn_executor` checks results."""
 
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -34,19 +35,53 @@ def keys_of(response: RangeResponse) -> list[bytes]:
     return [kv.key for kv in response.kvs]
 
 
+def test_filters_sort_order_and_limit_select_the_keys(keyspace: Keyspace) -> None:
+    for key in b"cabba":  # create and mod revisions: a 3 and 6, b 4 and 5, c 2 and 2
+        keyspace.put(b"k%c" % key, b"", 0)
+        keyspace.end_txn()
+    keyspace.write()
+    for request, expected in (
+        (listing(min_mod_revision=5), b"ab"),
+        (listing(max_mod_revision=5), b"bc"),
+        (listing(min_create_revision=4), b"b"),
+        (listing(max_create_revision=3), b"ac"),
+        (listing(min_mod_revision=-1, limit=3), b"abc"),
+        (listing(max_mod_revision=-1), b""),
+        (listing(min_mod_revision=1, limit=2), b"ab+"),
+        (listing(sort_target="MOD", sort_order="ASCEND", limit=1), b"c+"),
+        (listing(sort_target="MOD", limit=1), b"b+"),  # etcd sorts only one key beyond the limit
+        (listing(sort_target="MOD", limit=1, min_mod_revision=1), b"c+"),
+        (listing(sort_target="VERSION", sort_order="DESCEND"), b"abc"),
+        (listing(sort_target="CREATE", sort_order="DESCEND"), b"bac"),
+    ):
+        response, _ = read(keyspace, request)
+        assert bytes(kv.key[1] for kv in response.kvs) + b"+" * response.more == expected, request
+
+
+def test_sort_without_an_order_sees_only_one_key_beyond_the_limit(keyspace: Keyspace) -> None:
+    for count in range(12, 0, -1):  # so that later keys are older
+        put_numbered(keyspace, count)
+    response, _ = read(keyspace, listing(sort_target="MOD", limit=5))
+    assert keys_of(response) == [b"k%04d" % number for number in range(5, 0, -1)]
+
+
 def test_range_is_rejected_if_its_key_values_exceed_the_limit(keyspace: Keyspace) -> None:
-    for size in 88, 1986:
+    for count, size in (20, 88), (200, 88), (200, 1986):
         for request in listing(), listing(sort_order="DESCEND"):
-            put_numbered(keyspace, 200, size)
-            total = 200 * len(keyspace.get(b"k0000") or b"")
+            put_numbered(keyspace, count, size)
+            total = count * len(keyspace.get(b"k0000") or b"")
             for max_bytes in 1, total // 2, total - 1:
                 keyspace.responses.max_range_bytes = max_bytes
                 with pytest.raises(ResponseTooLargeError):
                     read(keyspace, request)
             keyspace.responses.max_range_bytes = total
             response, reserved = read(keyspace, request)
-            assert len(response.kvs) == 200
+            assert len(response.kvs) == count
             assert sum(reserved) < total + 100_000
+    read(keyspace, listing())
+    keyspace.responses.max_range_bytes = 300_000
+    with pytest.raises(ResponseTooLargeError):  # although the values are cached
+        read(keyspace, listing())
 
 
 def test_memory_is_reserved_early_and_close_to_what_the_read_holds(keyspace: Keyspace) -> None:
@@ -79,24 +114,26 @@ def test_memory_is_reserved_early_and_close_to_what_the_read_holds(keyspace: Key
 
 
 def test_response_of_many_megabytes_is_complete_and_is_not_cached(keyspace: Keyspace) -> None:
-    keys = put_numbered(keyspace, 20, _MIB)
-    response, reserved = read(keyspace, listing(limit=17))
-    assert (keys_of(response), response.more, response.count) == (keys[:17], True, 20)
-    assert 17 * _MIB < sum(reserved) < 20 * _MIB
+    keys = put_numbered(keyspace, 170, _MIB // 10)
+    response, reserved = read(keyspace, listing(limit=135))
+    assert (keys_of(response), response.more, response.count) == (keys[:135], True, 170)
+    assert 13.5 * _MIB < sum(reserved) < 16 * _MIB
     assert not any(map(keyspace.state.is_cached, keys))
     keyspace.responses.max_range_bytes = 1000
     by_value: dict[str, Any] = {"sort_target": "VALUE", "sort_order": "ASCEND", "keys_only": True}
     assert keys_of(read(keyspace, listing(**by_value, limit=1))[0]) == keys[:1]
     with pytest.raises(ResponseTooLargeError):  # the values exceed the sort buffer
         read(keyspace, listing(**by_value))
-    keyspace.responses.max_range_bytes = 21 * _MIB
+    keyspace.responses.max_range_bytes = 18 * _MIB
     assert keys_of(read(keyspace, listing(**by_value))[0]) == keys
 
 
-def test_keys_only_range_does_not_fill_the_value_cache(keyspace: Keyspace) -> None:
-    keys = put_numbered(keyspace, 20)
+def test_range_caches_only_the_values_that_it_returns(keyspace: Keyspace) -> None:
+    keys = put_numbered(keyspace, 60)
     read(keyspace, listing(keys_only=True))
     assert not any(map(keyspace.state.is_cached, keys))
+    assert keys_of(read(keyspace, listing(limit=20))[0]) == keys[:20]
+    assert list(filter(keyspace.state.is_cached, keys)) == keys[:20]
 
 
 def test_stream_sends_chunks_that_are_bounded_in_keys_and_bytes(keyspace: Keyspace) -> None:
@@ -131,3 +168,28 @@ def test_range_yields_only_when_its_time_is_over_and_stops_at_its_limit(keyspace
         assert not list(read_range(keyspace, request))
         keyspace.now = TickingClock(1.0)
         assert least <= len(list(read_range(keyspace, request))) <= most, request
+
+
+def test_range_at_a_past_revision_yields_while_it_passes_over_newer_keys(
+    keyspace: Keyspace,
+) -> None:
+    keys = put_numbered(keyspace, 2, prefix=b"kz")
+    put_numbered(keyspace, 1500)
+    for send in None, sending_to([]):
+        keyspace.now = TickingClock(0.0)
+        assert not list(read_range(keyspace, listing(revision=2), send=send))
+        keyspace.now = TickingClock(1.0)
+        steps = read_range(keyspace, listing(revision=2, limit=1), send=send)
+        counting = read_range(keyspace, listing(revision=2, count_only=True))
+        assert len(list(steps)) > len(list(counting))
+        body = run_to_completion(read_range(keyspace, listing(revision=2), send=send))
+        assert keys_of(RangeResponse.FromString(body)) == keys
+
+
+def test_range_reserves_memory_after_its_first_large_value(keyspace: Keyspace) -> None:
+    put_numbered(keyspace, 20, 50_000)
+    read_values: list[None] = []
+    keyspace.disk.start(ThreadPoolExecutor(1), delay_read=lambda: read_values.append(None))
+    read_before: list[int] = []
+    list(read_range(keyspace, listing(), reserve=lambda _: read_before.append(len(read_values))))
+    assert read_before == [1]

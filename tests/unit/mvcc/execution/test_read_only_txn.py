@@ -11,7 +11,12 @@ from rusd.mvcc.execution.ranges import PAUSED_ROWS_BYTES
 from rusd.mvcc.execution.read_only_txn import read_only_txn
 from rusd.mvcc.execution.txn import TxnPlan
 from rusd.mvcc.execution.txn_executor import apply_txn
-from rusd.mvcc.store.errors import CorruptBackendError, FutureRevisionError, ResponseTooLargeError
+from rusd.mvcc.store.errors import (
+    CompactedError,
+    CorruptBackendError,
+    FutureRevisionError,
+    ResponseTooLargeError,
+)
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime.replicated_rules import KeyCountRules
@@ -144,7 +149,8 @@ def test_txn_reads_its_first_revision_and_earlier_ones_after_a_write(
         put_numbered(harness.keyspace, 1, prefix=b"a")
     harness.keyspace.now = TickingClock(1.0)
     request = txn(*(rpc.RangeRequest(**_PREFIX, revision=each) for each in (1, 2, 0, 3)))
-    steps = read_only_txn(harness.keyspace, TxnPlan(request))
+    fails = rpc.Compare(key=b"z", version=1)
+    steps = read_only_txn(harness.keyspace, TxnPlan(txn(compare=[fails], failure=request.success)))
     next(steps)
     put_numbered(harness.keyspace, 1, prefix=b"a")
     responses = rpc.TxnResponse.FromString(run_to_completion(steps)).responses
@@ -161,3 +167,8 @@ def test_txn_reads_its_first_revision_and_earlier_ones_after_a_write(
     assert (
         rpc.TxnResponse.FromString(run_to_completion(steps)).responses[0].response_range.count == 1
     )
+
+
+def test_negative_revision_is_compacted_as_in_a_txn_that_writes(harness: KeyspaceHarness) -> None:
+    harness.compact(1)
+    assert harness.execute(txn(rpc.RangeRequest(key=b"a", revision=-1))) is CompactedError

@@ -10,8 +10,10 @@ from rusd.mvcc.execution import txn_executor
 from rusd.mvcc.execution.txn import TxnPlan, WriteOutcome
 from rusd.mvcc.execution.txn import put as apply_put
 from rusd.mvcc.execution.txn_executor import apply_txn, delete_range
+from rusd.mvcc.store.encoding import REVISION_STRUCT
 from rusd.mvcc.store.errors import ResponseDroppedError
 from rusd.mvcc.store.keyspace import Keyspace, KeyspaceCounters
+from rusd.mvcc.store.tombstone_blocks import scan_events
 from rusd.pb.kv_pb2 import Event
 from rusd.pb.rpc_pb2 import (
     Compare,
@@ -83,6 +85,23 @@ def test_random_requests_give_the_responses_events_and_counts_of_the_model(
             assert replace(keyspace.counters, written_bytes=0) == counters, request
 
 
+def test_large_txn_deletes_each_key_once_and_in_order_even_if_it_has_put_it(
+    harness: KeyspaceHarness,
+) -> None:
+    keyspace = harness.keyspace
+    keyspace.limits = limits_with_rules(max_small_request_keys=0, max_unprepared_keys=0)
+    keys = put_numbered(keyspace, 5)
+    keyspace.has_watchers = True
+    puts = [b"k", keys[1]]
+    deletes = txn(DeleteRangeRequest(key=b"k", range_end=keys[3]), delete_prefix(b"k"))
+    response = harness.execute(txn(txn(*map(put, puts)), deletes))
+    nested = response.responses[1].response_txn.responses
+    assert [each.response_delete_range.deleted for each in nested] == [4, 2]
+    keyspace.write()
+    ((_, changes),) = keyspace.undelivered_txns
+    assert [key for key, _, _ in changes] == [*puts, b"k", *keys]
+
+
 @pytest.mark.xfail(strict=True, reason="a staged delete does not count its transaction's own puts")
 def test_large_delete_counts_the_keys_that_its_txn_has_put(harness: KeyspaceHarness) -> None:
     harness.keyspace.limits = limits_with_rules(max_small_request_keys=0, max_unprepared_keys=0)
@@ -116,12 +135,17 @@ def test_size_of_a_request_decides_whether_its_deletes_are_stored_in_bulk(
         (3, txn(delete, *[RangeRequest(key=b"z", sort_target="VALUE")] * 17), True),
         (2, txn(delete, past), False),
         (3, txn(delete, past), True),
+        (3, txn(put(b"a0000"), delete, past), True),
         (3, txn(DeleteRangeRequest(key=b"k0000"), delete, past), False),
     ):
         put_numbered(keyspace, key_count)
         blocks = len(keyspace.state.tombstone_blocks)
         apply_to_completion(keyspace, start(keyspace, request))
         assert (keyspace.key_count, len(keyspace.state.tombstone_blocks) > blocks) == (3, is_bulk)
+        keyspace.write()
+        bounds = [REVISION_STRUCT.pack(keyspace.revision + each, 0) for each in (0, 1)]
+        rows = [row for row, _ in scan_events(keyspace.backend.events, bounds[0], bounds[1])]
+        assert rows == [REVISION_STRUCT.pack(keyspace.revision, sub) for sub in range(len(rows))]
 
 
 def start(keyspace: Keyspace, request: Any) -> WriteOutcome:
@@ -200,9 +224,12 @@ def test_only_reads_at_past_revisions_count_towards_the_step_limit(
     put_numbered(keyspace, 1)
     current = RangeRequest(key=b"k", range_end=b"l")
     past = RangeRequest(key=b"z", revision=1)
-    assert apply_to_completion(keyspace, start(keyspace, txn(put(b"z"), past, *[current] * 3)))
+    body = apply_to_completion(keyspace, start(keyspace, txn(put(b"z"), past, *[current] * 3)))
+    _, *responses = TxnResponse.FromString(body).responses
+    assert [each.response_range.count for each in responses] == [0, 1, 1, 1]
     with pytest.raises(ResponseDroppedError, match="at revision 4"):
         apply_to_completion(keyspace, start(keyspace, txn(put(b"z"), *[past] * 3)))
+    assert keyspace.responses.read_error is None
 
 
 @pytest.mark.parametrize("max_small_keys", [0, 2000])

@@ -68,7 +68,9 @@ def test_no_layout_hides_a_large_value_from_the_samples_of_successive_revisions(
         sizes = []
         for _ in range(2):
             put_numbered(keyspace, 1, prefix=b"z")
-            sizes.append(estimate_write(keyspace, DeleteRangeRequest(**_ALL, prev_kv=True))[1])
+            delete = DeleteRangeRequest(**_ALL, prev_kv=True)
+            sizes.append(estimate_write(keyspace, delete)[1])
+            assert estimate_write(keyspace, TxnPlan(txn(delete)))[1] == sizes[-1]
         assert sorted(sizes) == [64 * 30, 64 * 30 + 2 * 6400]
 
 

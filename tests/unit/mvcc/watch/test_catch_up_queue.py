@@ -36,7 +36,8 @@ def test_congested_stream_waits_until_it_is_writable() -> None:
 
 
 def test_discarded_watchers_are_not_served_and_their_streams_are_released() -> None:
-    queue: CatchUpQueue[object, str] = CatchUpQueue(lambda _: False)
+    congested: list[object] = []
+    queue: CatchUpQueue[object, str] = CatchUpQueue(congested.__contains__)
     streams = [object() for _ in range(3)]
     references = list(map(sys.getrefcount, streams))
     for number, revision, watcher in (0, 1, "a"), (0, 1, "b"), (1, 1, "x"), (2, 2, "z"):
@@ -44,7 +45,10 @@ def test_discarded_watchers_are_not_served_and_their_streams_are_released() -> N
     for number, revision, watcher in (0, 1, "a"), (0, 1, "a"), (0, 7, "c"), (1, 1, "x"):
         queue.discard(streams[number], revision, watcher)
     queue.discard_stream(streams[2])
+    congested.append(streams[1])
     assert [queue.take(9) for _ in range(3)] == [["b"], [], []]
+    queue.on_writable(congested.pop())
+    assert not queue
     assert list(map(sys.getrefcount, streams)) == references
 
 
@@ -63,6 +67,6 @@ def test_newest_watchers_get_a_quarter_of_the_time_and_none_is_saved_up() -> Non
     queue.add("s", 1, 1)
     serve(10, 100.0)
     queue.add("s", 3, 3)
-    assert serve(40, 1.0) == {1: 30, 3: 10}
+    assert serve(40, 0.25) == {1: 30, 3: 10}
     queue.add("s", 2, 2)
     assert serve(40, 0.0) == {1: 20, 3: 20}, "if the clock is too coarse, they alternate"

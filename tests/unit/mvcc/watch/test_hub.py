@@ -1,6 +1,7 @@
 """Watchers get every event in their range once, in order, and in whole transactions."""
 
 import asyncio
+import sys
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
@@ -124,9 +125,10 @@ class CheckingStream:
 
     def __init__(self, scenario: "WatchScenario") -> None:
         self.scenario = scenario
-        self.capacity = 1_000_000
+        self.capacity = 20
         self.missing: dict[Watcher, deque[Change]] = {}
         self.header_revisions: dict[Watcher, int] = {}
+        self.event_revisions: dict[Watcher, int] = {}
         self.progress_revision = 0
         """The revision of an unanswered progress request."""
 
@@ -168,6 +170,7 @@ class CheckingStream:
         assert max(last, self.header_revisions.get(watcher, 0)) <= chunk.revision
         assert chunk.revision <= keyspace.revision
         self.header_revisions[watcher] = chunk.revision
+        self.event_revisions[watcher] = last
         self.scenario.event_count += len(events)
         self.capacity -= 1
 
@@ -207,6 +210,7 @@ class CheckingStream:
         assert hub.has_unsynced(self) == any(not each.synced for each in self.missing)
         for watcher, missing in self.missing.items():
             assert watcher.sent_since_progress == (watcher in self.header_revisions)
+            assert watcher.next_revision > self.event_revisions.get(watcher, 0)
             if missing:
                 assert missing[0].revision >= watcher.next_revision
                 assert missing[0].revision > hub.synced_revision or not watcher.synced
@@ -299,15 +303,14 @@ class WatchScenario:
         await asyncio.sleep(0)
 
     async def settle(self) -> None:
-        """Checks that without congestion, every watcher soon has all its events."""
-        self.hub.notify()
-        for stream in self.streams:
-            if stream.congested:
-                stream.capacity = 1
-                self.hub.on_writable(stream)
-            stream.capacity = 1_000_000
+        """Checks that every watcher soon has all its events, if the clients keep reading."""
         hub = self.hub
+        hub.notify()
         for _ in range(20_000):
+            for stream in self.streams:
+                if stream.congested:
+                    stream.capacity = self.random.choice((1, 1, 2, 3, 10))
+                    hub.on_writable(stream)
             if hub.synced_revision == self.keyspace.revision and not (
                 hub.unsynced_count or hub.is_purging
             ):
@@ -432,11 +435,17 @@ class WatchScenario:
     def write_large_value(self) -> None:
         self.transact(self.keyspace, {b"b": self.random.choice((600_000, 1_100_000))}, [])
 
+    def compact_to(self, harness: KeyspaceHarness, revision: int) -> None:
+        """Skips a revision that puts and deletes one key: only the delete would remain of it."""
+        keys = [change.key for change in self.changes if change.revision == revision]
+        if len(set(keys)) == len(keys):
+            harness.compact(revision)
+
     def compact(self) -> None:
         """Like the compactor, it deletes no event that an up-to-date watcher needs."""
         revision = self.keyspace.revision - self.random.choice((0, 1, 5, 30))
         if revision > max(1, self.keyspace.compacted_revision) and self.random.random() < 0.6:
-            self.harness.compact(revision)
+            self.compact_to(self.harness, revision)
             self.may_be_compacted.update(set(self.watchers) - self.was_synced)
         if not self.hub.needs_events_up_to(self.keyspace.compacted_revision):
             self.harness.compact_physically()
@@ -449,7 +458,7 @@ class WatchScenario:
         if self.random.random() < 0.8:
             self.write(ahead.keyspace)
         if self.random.random() < 0.3:
-            ahead.compact(ahead.keyspace.revision)
+            self.compact_to(ahead, ahead.keyspace.revision)
             ahead.compact_physically()
         self.may_be_compacted.update(self.watchers)
         self.harness.install_snapshot(ahead)
@@ -465,7 +474,7 @@ async def run_scenario(seed: int) -> None:
 async def test_every_watcher_gets_its_events_once_and_in_order(
     monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
-    monkeypatch.undo()  # so that a seed does the same in the compiled build
+    monkeypatch.undo()  # the real sizes, so that a seed runs as in the compiled build
     await run_scenario(seed)
 
 
@@ -1016,6 +1025,8 @@ async def test_small_events_are_multicast_to_a_bounded_number_of_watchers(tmp_pa
             put_many(harness, hub, 1, bytes(size))
             assert hub.events_delivered % 8 == 3
             await run_iterations()
+            positions = {each.next_revision for each in sink.received}
+            assert positions == {harness.keyspace.revision + 1}
         assert sink.calls == [("multicast", 3), ("multicast", 3), ("multicast", 2)] * 2
         assert sink.revisions() == {number: [2, 3, 4] for number in range(8)}
 
@@ -1073,8 +1084,9 @@ async def test_compaction_waits_only_for_the_revisions_that_up_to_date_watchers_
         assert [each.first_revision for each in cached_batches(hub)] == [3, 3], "none is loaded"
 
 
-async def test_progress_waits_for_the_events_of_a_snapshot_that_interrupts_a_broadcast(
-    tmp_path: Path,
+@pytest.mark.parametrize("is_between_broadcasts", [False, True])
+async def test_snapshot_finishes_the_queued_broadcasts_before_any_progress_notification(
+    tmp_path: Path, is_between_broadcasts: bool
 ) -> None:
     with closing(open_harness(tmp_path)) as harness:
         hub = WatchHub(harness.keyspace, TickingClock(1.0))
@@ -1082,8 +1094,11 @@ async def test_progress_waits_for_the_events_of_a_snapshot_that_interrupts_a_bro
         for number in range(5):
             hub.add(Watcher(number, WATCH_ALL_KEYS, 2, sink))
         hub.add(Watcher(0, WATCH_ALL_KEYS, 100, idle))
+        hub.add(Watcher(5, WatchFilter(b"a", b"b"), 2, sink))
         for _ in range(2):
             put_many(harness, hub, 1)
+        while is_between_broadcasts and hub.is_broadcasting:
+            await asyncio.sleep(0)
         for waiter in idle, closed:
             hub.notify_after_broadcast(waiter)
         hub.remove_all(closed, [])
@@ -1098,5 +1113,72 @@ async def test_progress_waits_for_the_events_of_a_snapshot_that_interrupts_a_bro
         await run_iterations()
         put_many(harness, hub, 1)
         await run_iterations()
-        assert (seen, closed.calls) == ([(5, False)], [])
+        assert (seen, closed.calls, sink.compacted_at) == ([(6, False)], [], {})
         assert sink.revisions() == {number: [2, 3, 4, 5] for number in range(5)}
+
+
+async def test_waiting_stream_is_notified_once_by_the_next_batch_even_if_nobody_watches_it(
+    tmp_path: Path,
+) -> None:
+    with closing(open_harness(tmp_path)) as harness:
+        hub = WatchHub(harness.keyspace)
+        for event_filter in WatchFilter(b"a", b"b"), WATCH_ALL_KEYS:
+            sink = LoggingSink()
+            hub.add(Watcher(0, event_filter, harness.keyspace.revision + 1, sink))
+            hub.notify_after_broadcast(sink)
+            for _ in range(2):
+                put_many(harness, hub, 1)
+                await run_iterations()
+                assert sink.calls == ["caught up"]
+
+
+async def test_hub_keeps_no_reference_to_a_removed_watcher(tmp_path: Path) -> None:
+    with closing(open_harness(tmp_path)) as harness:
+        hub = WatchHub(harness.keyspace)
+        put_many(harness, hub, 1)
+        sink = RecordingSink()
+        sink.capacity = 0
+        key = bytes(range(1, 9))
+        references = sys.getrefcount(sink), sys.getrefcount(key)
+        for first, is_closed in product((2, 3), (False, True)):
+            watcher = Watcher(0, WatchFilter(key, b"z"), first, sink)
+            hub.add(watcher)
+            await run_iterations()
+            if is_closed:
+                hub.remove_all(sink, [watcher])
+            else:
+                hub.remove(watcher)
+            del watcher
+            await run_iterations()
+            assert (sys.getrefcount(sink), sys.getrefcount(key)) == references
+
+
+async def test_watcher_may_start_at_the_compacted_revision_but_not_before(tmp_path: Path) -> None:
+    with closing(open_harness(tmp_path)) as harness:
+        hub = WatchHub(harness.keyspace)
+        sink = LoggingSink()
+        put_many(harness, hub, 3)
+        harness.compact(3)
+        for first in 2, 3:
+            hub.add(Watcher(first, WATCH_ALL_KEYS, first, sink))
+        await run_iterations()
+        assert sink.revisions() == {3: [3, 4]}
+        assert {key.id: revision for key, revision in sink.compacted_at.items()} == {2: 3}
+
+
+async def test_events_that_the_last_watcher_left_undelivered_hide_no_later_ones(
+    tmp_path: Path,
+) -> None:
+    with closing(open_harness(tmp_path)) as harness:
+        hub = WatchHub(harness.keyspace, TickingClock(1.0))
+        sink = LoggingSink()
+        hub.add(watcher := Watcher(0, WATCH_ALL_KEYS, 2, sink))
+        for _ in range(2):  # one is broadcast, and one queued
+            put_many(harness, hub, 1)
+        harness.execute(PutRequest(key=b"k"))
+        hub.remove(watcher)
+        harness.execute(PutRequest(key=b"z"))
+        hub.add(Watcher(1, WatchFilter(b"z", None), 5, sink))
+        put_many(harness, hub, 0)
+        await run_iterations()
+        assert sink.revisions() == {0: [2], 1: [5]}

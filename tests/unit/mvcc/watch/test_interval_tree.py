@@ -1,5 +1,6 @@
 """The interval tree agrees with a linear search, and needs few comparisons."""
 
+from collections import Counter
 from collections.abc import Callable
 from random import Random
 from typing import Any
@@ -55,6 +56,23 @@ def test_interval_tree_finds_exactly_the_containing_ranges(
     for left in present:
         index.remove(*left)
     assert not index.find(key)
+
+
+def test_tree_of_many_levels_agrees_with_a_linear_search_as_it_grows_and_shrinks() -> None:
+    random = Random(0)
+    bounds = [bytes([number]) for number in range(60)]
+    starts = [random.randrange(50) for _ in range(300)]
+    added = list(dict.fromkeys((bounds[at], bounds[at + random.randint(1, 9)]) for at in starts))
+    index: IntervalTree[Range] = IntervalTree()
+    present: set[Range] = set()
+    for change in added + random.sample(added, len(added)):
+        if change in present:
+            index.remove(*change)
+        else:
+            index.add(*change, change)
+        present ^= {change}
+        for key in *change, random.choice(bounds):
+            assert Counter(index.find(key)) == Counter(ranges_containing(present, key))
 
 
 class ComparisonCountingKey(bytes):

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import closing
-from itertools import pairwise
+from itertools import pairwise, product
 from pathlib import Path
 from random import Random
 
@@ -17,6 +17,7 @@ from rusd.mvcc.watch.watch_events import (
     EventHistory,
     EventsTooLargeError,
     WatchFilter,
+    load_transactions,
     split_into_fragments,
 )
 from rusd.pb.kv_pb2 import Event
@@ -24,7 +25,7 @@ from rusd.pb.rpc_pb2 import WatchResponse
 from rusd.runtime.steps import run_to_completion
 from tests.support.mvcc.keyspace_harness import KeyspaceHarness
 from tests.support.mvcc.numbered_keys import put_numbered
-from tests.support.mvcc.slow_disk import SlowDisk
+from tests.support.mvcc.slow_disk import SlowDisk, TickingClock
 
 _MIB = 1 << 20
 _LIMITS = KeyspaceLimits(
@@ -101,13 +102,12 @@ def test_loaded_batches_are_aligned_and_the_least_recently_used_is_evicted(
 
     loaded = [batch_at(2), batch_at(3), batch_at(7), batch_at(9, 10)]
     assert list(map(bounds, loaded)) == [(2, 2), (3, 4), (7, 8), (9, 10)]
-    for revision in range(12, 48, 3):
-        batch_at(revision)
-    for _ in range(2):
-        assert [batch_at(2), batch_at(7), batch_at(10)] == [loaded[0], *loaded[2:]]
+    loaded += map(batch_at, range(12, 48, 3))
+    for each in *loaded[::-1], *loaded:
+        assert batch_at(each.last_revision) is each
     newest = batch_at(48)
-    assert batch_at(12) is batch_at(14)
-    assert batch_at(3) is not loaded[1]
+    assert batch_at(3) is loaded[1]
+    assert batch_at(2) is not loaded[0]
     history.clear()
     assert batch_at(48) is not newest
 
@@ -129,6 +129,41 @@ def test_chunks_end_with_the_transaction_that_fills_them_and_are_shared_within_a
     assert [(each.revision, each.event_count) for each in chunks(b"k0001")] == [(5, 2)]
     assert chunks(b"a") is not chunks(b"a")
     assert chunks(b"z") is not chunks(b"z")
+
+
+def test_filter_selects_the_same_events_from_a_single_change_as_from_a_batch(
+    keyspace: Keyspace,
+) -> None:
+    put_numbered(keyspace, 1)
+    (key,) = put_numbered(keyspace, 1)
+    keyspace.delete(key)
+    keyspace.end_txn()
+    keyspace.write()
+    ranges = [(key, None), (key, key + b"\0"), (b"a", key), (key + b"\0", None)]
+    flags = False, True
+    for revision in 2, 3, 4:
+        batch = run_to_completion(EventHistory(keyspace).batch_at(revision, revision))
+        for (start, end), puts, deletes, prev_kv in product(ranges, flags, flags, flags):
+            event_filter = WatchFilter(start, end, puts, deletes, prev_kv)
+            chunks = run_to_completion(batch.chunks_incrementally(event_filter))
+            assert batch.single_event_chunks(event_filter) == chunks
+            assert len(chunks) == (start == key and (deletes if revision == 4 else puts))
+
+
+def test_many_small_events_fill_a_batch_and_are_processed_in_steps(keyspace: Keyspace) -> None:
+    for count in 2, 5000, 1:
+        put_numbered(keyspace, count)
+    batch = stored_batch(keyspace, 3)
+    assert bounds(batch) == (3, 3)
+    for steps in (
+        EventHistory(keyspace).batch_at(3, 3),
+        load_transactions(list(batch.transactions)),
+        batch.index_by_key(),
+        batch.chunks_incrementally(WatchFilter(b"", None)),
+    ):
+        assert 10 < len(list(steps)) < 50
+    keyspace.now = TickingClock(1.0)
+    assert len(list(EventHistory(keyspace).batch_at(2, 2))) == 2
 
 
 def test_indexed_batch_tells_which_ranges_it_affects(keyspace: Keyspace) -> None:
