@@ -66,7 +66,9 @@ class SeededRequests:
         )
 
     def compare(self) -> Compare:
-        fields = self._bounds() if self._chance(0.5) else {"key": self._random.choice(KEYS)}
+        fields: dict[str, Any] = (
+            self._bounds() if self._chance(0.5) else {"key": self._random.choice(KEYS)}
+        )
         kv = self._model.live.get(fields["key"], KeyValue())
         target, name = self._random.choice(
             list(enumerate(("version", "create_revision", "mod_revision", "value", "lease")))

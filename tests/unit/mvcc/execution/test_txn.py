@@ -170,13 +170,14 @@ def test_write_is_accepted_exactly_if_its_net_effect_fits_the_quota(
     first, second, _ = put_numbered(keyspace, 3)
     keep = put(first, 0, ignore_value=True)
     overlapping = [delete_prefix(b"k0002"), DeleteRangeRequest(key=second, range_end=b"l")]
-    for others, free_bytes in (
+    cases: list[tuple[list[Any] | None, int]] = [
         (None, 10),
         ([keep], 10),
         ([txn(put(first, 2))], 13),
         ([keep, txn(DeleteRangeRequest(key=second))], 20),
         (overlapping, 30),
-    ):
+    ]
+    for others, free_bytes in cases:
         for size in free_bytes + 1, free_bytes:
             new = put(b"k", size - 1, prev_kv=True)
             response = harness.execute(new if others is None else txn(new, *others))
