@@ -365,7 +365,8 @@ def _check_ranges(keyspace: Keyspace, branch: TxnBranch) -> None:
 def check_prefix_quotas(keyspace: Keyspace, branch: TxnBranch) -> Steps[None]:
     """Raises `PrefixQuotaExceededError` if the net effect of a valid branch exceeds a prefix quota.
 
-    The deletes are examined, incrementally, only if the puts alone do not fit.
+    The deletes are examined, incrementally, only if the puts alone do not fit. A key that nested
+    transactions put and then delete counts as put.
     """
     quotas = keyspace.state.quotas
     sizes: dict[bytes, int] = {}

@@ -253,7 +253,7 @@ def _stage_delete(
     runs of `keys` around it: the events must be in key order, as those of a small delete are.
     `earlier_changes` is the number of changes that precede the delete in its transaction.
     """
-    keyspace.counters.deletes += len(keys)
+    keyspace.counters.deletes += len(keys) + len(keys_put_in_txn)
     ends = [bisect_left(keys, key) for key in keys_put_in_txn] + [len(keys)]
     runs: list[tuple[BulkDelete, bytes]] = []
     start = 0

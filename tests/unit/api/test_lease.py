@@ -4,9 +4,11 @@ import asyncio
 from pathlib import Path
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from rusd.api import errors
-from rusd.api.lease import KeepAliveStream
+from rusd.api.lease import KeepAliveStream, _encode_keep_alive_response
 from rusd.node.proposer import ProposalLimits
 from rusd.pb.rpc_pb2 import (
     LeaseGrantRequest,
@@ -139,6 +141,13 @@ async def test_follower_lists_acknowledged_leases_and_reports_leader_ttl(
     assert (shown.TTL, shown.grantedTTL, set(shown.keys)) == (70, 100, keys)
     assert list((await cluster[2].request(LeaseTimeToLiveRequest(ID=3))).keys) == []
     assert (await cluster[2].request(LeaseTimeToLiveRequest(ID=999))).TTL == -1
+
+
+@given(st.integers(-(2**63), 2**63 - 1), st.lists(st.integers(0, 2**34), max_size=4))
+def test_cached_keep_alive_response_matches_protobuf(lease: int, ttls: list[int]) -> None:
+    for ttl in ttls * 2:
+        response = LeaseKeepAliveResponse.FromString(_encode_keep_alive_response(lease, ttl))
+        assert response == LeaseKeepAliveResponse(ID=lease, TTL=ttl)
 
 
 async def test_keep_alive_stream_fails_without_leader(tmp_path: Path) -> None:

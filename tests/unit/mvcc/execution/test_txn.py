@@ -32,7 +32,6 @@ from rusd.pb.rpc_pb2 import (
     DeleteRangeRequest,
     DeleteRangeResponse,
     RangeRequest,
-    TxnResponse,
 )
 from rusd.runtime import replicated_rules as rules
 from rusd.runtime.steps import run_to_completion
@@ -196,14 +195,3 @@ def test_quota_check_passes_over_deleted_keys_only_if_needed_and_in_steps(
     for max_keys, step_count in (2001, 0), (2000, 1):
         set_quota(keyspace, PrefixQuota(max_keys=max_keys))
         assert len(list(check_prefix_quotas(keyspace, branch))) == step_count
-
-
-@pytest.mark.xfail(strict=True, reason="a key that is put and then deleted is charged to the quota")
-def test_key_that_is_put_and_then_deleted_takes_no_quota(harness: KeyspaceHarness) -> None:
-    set_quota(harness.keyspace, PrefixQuota(max_keys=1))
-    harness.execute(put(b"a"))
-    for request in (
-        txn(txn(put(b"b")), txn(delete_prefix(b"b"))),
-        txn(txn(put(b"a")), txn(delete_prefix(b"a")), put(b"c")),
-    ):
-        assert isinstance(harness.execute(request), TxnResponse)

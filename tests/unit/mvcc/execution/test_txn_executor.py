@@ -77,9 +77,7 @@ def test_random_requests_give_the_responses_events_and_counts_of_the_model(
         keyspace.write()
         events = [event for _, changes in keyspace.undelivered_txns for _, event, _ in changes]
         assert list(map(Event.FromString, events)) == [each.event for each in model.changes]
-        # The next test has transactions that change a key twice.
-        is_distinct = len({each.event.kv.key for each in model.changes}) == len(events)
-        if is_distinct and not isinstance(expected, type):
+        if not isinstance(expected, type):
             counters = KeyspaceCounters(txns=int(isinstance(expected, TxnResponse)))
             count_operations(counters, expected)
             assert replace(keyspace.counters, written_bytes=0) == counters, request
@@ -102,7 +100,6 @@ def test_large_txn_deletes_each_key_once_and_in_order_even_if_it_has_put_it(
     assert [key for key, _, _ in changes] == [*puts, b"k", *keys]
 
 
-@pytest.mark.xfail(strict=True, reason="a staged delete does not count its transaction's own puts")
 def test_large_delete_counts_the_keys_that_its_txn_has_put(harness: KeyspaceHarness) -> None:
     harness.keyspace.limits = limits_with_rules(max_small_request_keys=0, max_unprepared_keys=0)
     put_numbered(harness.keyspace, 2)

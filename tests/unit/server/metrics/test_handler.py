@@ -7,6 +7,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 from prometheus_client.parser import text_string_to_metric_families
 
 from rusd.runtime.histogram import Histogram
@@ -60,6 +62,19 @@ def test_special_characters_survive_the_format() -> None:
     parsed = next(iter(text_string_to_metric_families(text)))
     assert parsed.documentation == special
     assert parsed.samples[0].labels == {"prefix": special}
+
+
+_LABEL_VALUES = st.text('ab"\\\n', max_size=3)
+
+
+@given(st.dictionaries(st.tuples(_LABEL_VALUES, _LABEL_VALUES), st.floats(allow_nan=False)))
+def test_cached_labels_and_numbers_parse_to_the_reading(
+    reading: dict[tuple[str, ...], float],
+) -> None:
+    for names in ("x", "y"), ("y", "x"):
+        text = rendered(gauge("a", "Help.", lambda: reading, names))
+        samples = next(iter(text_string_to_metric_families(text))).samples
+        assert {tuple(map(each.labels.get, names)): each.value for each in samples} == reading
 
 
 def test_process_metrics_are_exported() -> None:
