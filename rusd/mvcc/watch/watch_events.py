@@ -395,8 +395,13 @@ class EventHistory:
         else:
             loaded = yield from self._load_batch(revision, last)
         self._loaded_batches.appendleft(loaded)
-        if len(self._loaded_batches) > _MAX_LOADED_BATCHES:
-            self._loaded_batches.pop()
+        # A batch never splits a transaction, so their number alone bounds nothing.
+        older_bytes = sum([each.size_bytes for each in self._loaded_batches]) - loaded.size_bytes
+        while (
+            len(self._loaded_batches) > _MAX_LOADED_BATCHES
+            or older_bytes > self._limits.max_recent_events_bytes
+        ):
+            older_bytes -= self._loaded_batches.pop().size_bytes
         return loaded
 
     def _make_batch(self, transactions: list[InMemoryTxn]) -> EventBatch:

@@ -112,6 +112,15 @@ def test_loaded_batches_are_aligned_and_the_least_recently_used_is_evicted(
     assert batch_at(48) is not newest
 
 
+def test_loaded_batches_of_large_transactions_are_bounded_in_bytes(keyspace: Keyspace) -> None:
+    for _ in range(3):
+        put_numbered(keyspace, 2, _MIB)
+    history = EventHistory(keyspace)
+    loaded = [run_to_completion(history.batch_at(each, each)) for each in (2, 3, 4)]
+    assert run_to_completion(history.batch_at(3, 3)) is loaded[1]
+    assert run_to_completion(history.batch_at(2, 2)) is not loaded[0]
+
+
 def test_chunks_end_with_the_transaction_that_fills_them_and_are_shared_within_a_budget(
     keyspace: Keyspace,
 ) -> None:
