@@ -293,7 +293,8 @@ class Authenticator:
             if token is None:
                 return self._identify_certificate(connection, metadata)
         now = self._now()
-        if now >= self._token_cache_expires_at:
+        # The listeners hear of a change only at the end of its log entry.
+        if now >= self._token_cache_expires_at or self.store.has_unnotified_changes:
             self._token_cache.clear()
             self._token_cache_expires_at = now + _TOKEN_CACHE_TTL_S
         identity = self._token_cache.entries.get(token)

@@ -25,6 +25,11 @@ from rusd.mvcc.store.keyspace import Keyspace
 from rusd.mvcc.store.prefix_quotas import UsageChanges, enforce_limits
 
 
+def _length_at(message: bytes, position: int) -> tuple[int, int]:
+    """Like `varint_at`, but raises IndexError for a length that is padded too far for protobuf."""
+    return varint_at(message, position, 4)
+
+
 def parse_plain_put(message: bytes) -> PlainPut | None:
     """Parses a PutRequest that has only a key and a value, four times as fast as protobuf.
 
@@ -33,12 +38,12 @@ def parse_plain_put(message: bytes) -> PlainPut | None:
     try:
         if message[0] != 0x0A:
             return None
-        size, position = varint_at(message, 1)
+        size, position = _length_at(message, 1)
         key = message[position : position + size]
         position += size
         if not key or message[position] != 0x12:
             return None
-        size, position = varint_at(message, position + 1)
+        size, position = _length_at(message, position + 1)
     except IndexError:
         return None
     return PlainPut(key, message[position:]) if position + size == len(message) else None
@@ -199,20 +204,20 @@ def _parse_put_op(message: bytes, position: int) -> tuple[bytes, bytes, int, int
     Returns key, value, lease ID and the position after the RequestOp. Raises IndexError for
     anything but a simple put.
     """
-    size, position = varint_at(message, position)
+    size, position = _length_at(message, position)
     end = position + size
     if end > len(message) or message[position] != 0x12:
         raise IndexError
-    size, position = varint_at(message, position + 1)
+    size, position = _length_at(message, position + 1)
     if position + size != end or message[position] != 0x0A:
         raise IndexError
-    size, position = varint_at(message, position + 1)
+    size, position = _length_at(message, position + 1)
     key = message[position : position + size]
     position += size
     value = b""
     lease = 0
     if position < end and message[position] == 0x12:
-        size, position = varint_at(message, position + 1)
+        size, position = _length_at(message, position + 1)
         value = message[position : position + size]
         position += size
     if position < end and message[position] == 0x18:
@@ -224,13 +229,13 @@ def _parse_put_op(message: bytes, position: int) -> tuple[bytes, bytes, int, int
 
 def _parse_compare_and_put(message: bytes) -> CompareAndPut | None:
     # Compare: target MOD, key, mod revision.
-    size, position = varint_at(message, 1)
+    size, position = _length_at(message, 1)
     end = position + size
     if message[0] != 0x0A or message[position] != 0x10 or message[position + 1] != 2:
         return None
     if message[position + 2] != 0x1A:
         return None
-    size, position = varint_at(message, position + 3)
+    size, position = _length_at(message, position + 3)
     compare_key = message[position : position + size]
     position += size
     if not compare_key or message[position] != 0x30:
@@ -242,13 +247,13 @@ def _parse_compare_and_put(message: bytes) -> CompareAndPut | None:
     failure_read_key = b""
     if end < len(message):
         # The failure branch: a RequestOp with a range that has only a key.
-        size, position = varint_at(message, end + 1)
+        size, position = _length_at(message, end + 1)
         if message[end] != 0x1A or position + size != len(message) or message[position] != 0x0A:
             return None
-        size, position = varint_at(message, position + 1)
+        size, position = _length_at(message, position + 1)
         if position + size != len(message) or message[position] != 0x0A:
             return None
-        size, position = varint_at(message, position + 1)
+        size, position = _length_at(message, position + 1)
         failure_read_key = message[position:]
         if not size or size != len(failure_read_key):
             return None

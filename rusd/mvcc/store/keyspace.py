@@ -431,6 +431,7 @@ class Keyspace:
         """
         key = kv.key
         revision = u64_at(packed_revision, 0)
+        old = self.state.index.get(key)
         if is_tombstone:
             self._store_delete(packed_revision, key, delete_event(key, revision))
         else:
@@ -442,6 +443,10 @@ class Keyspace:
             meta = pack_meta(packed_revision, encoded_kv, create, version, lease)
             shard = self.state.index.shard(key)
             self._store_put(packed_revision, key, encoded_kv, meta, lease, shard)
+        if old is not None:
+            # Its metadata may lack the lease. As after a restore, readers then take the KeyValue.
+            row = history_row(DELETED if is_tombstone else OVERWRITTEN, key, packed_revision)
+            self.state.pending.put(row, old[:REVISION_BYTES], self.backend.history_family)
         self.advance_revision(revision)
 
     def advance_revision(self, revision: int) -> None:
@@ -492,7 +497,7 @@ class Keyspace:
         put(key, latest, backend.latest_family)
         put(event_row, replaced + encoded_kv, backend.events_family)
         state.young_cache[key] = encoded_kv
-        state.young_cache_bytes += len(encoded_kv)
+        state.young_cache_bytes += len(key) + len(encoded_kv)
         self.counters.puts += 1
         return replaced
 

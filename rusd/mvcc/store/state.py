@@ -306,12 +306,12 @@ class KeyspaceState:
         if self.pending.changed_keys and self._is_young_cache_full():
             return  # it cannot rotate now, and a transaction may read any number of values
         self.young_cache[key] = encoded_kv
-        self.young_cache_bytes += len(encoded_kv)
+        self.young_cache_bytes += len(key) + len(encoded_kv)
         self.rotate_cache()
 
     def cache_keys_only(self, key: bytes, encoded_kv: bytes) -> None:
         """Adds to the `keys_only` cache, which is emptied once it has taken in a generation."""
-        self._keys_only_cache_bytes += len(encoded_kv) + _CACHE_ENTRY_OVERHEAD_BYTES // 2
+        self._keys_only_cache_bytes += len(key) + len(encoded_kv) + _CACHE_ENTRY_OVERHEAD_BYTES // 2
         if self._keys_only_cache_bytes > self.generation_bytes:
             self.keys_only_cache.clear()
             self._keys_only_cache_bytes = 0
@@ -378,9 +378,7 @@ class KeyspaceState:
 
 
 _CACHE_ENTRY_OVERHEAD_BYTES: Final = 200
-"""Approximate extra memory per cached KeyValue: its key, two object headers and a
-dictionary slot.
-"""
+"""Approximate extra memory per cached KeyValue: two object headers and a dictionary slot."""
 
 _CACHE_LOOKUP_BATCH_KEYS: Final = 500
 """How many keys a range read looks up in the value cache before it checks the number of misses."""

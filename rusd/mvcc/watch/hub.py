@@ -361,7 +361,7 @@ class WatchHub:
         for _, changes in transactions:
             if isinstance(changes, list):  # very large transactions stay in the backend
                 self._queued_bytes += sum(
-                    CHANGE_OVERHEAD_BYTES + len(event) for _, event, _ in changes
+                    CHANGE_OVERHEAD_BYTES + len(key) + len(event) for key, event, _ in changes
                 )
         if self._queued_bytes > 2 * self._limits.max_queued_bytes:
             self._queued_txns = [(oldest_revision(self._queued_txns), DISCARDED_CHANGES)]

@@ -129,8 +129,8 @@ class EventBatch:
         size = number = 0
         for _, changes in transactions:
             number += len(changes)
-            for _, event, _ in changes:
-                size += len(event)
+            for key, event, _ in changes:
+                size += len(key) + len(event)
         self.change_count = number
         self.size_bytes = self._cache_budget_bytes = size + number * CHANGE_OVERHEAD_BYTES
         """The approximate memory that the batch's events use.
@@ -172,6 +172,7 @@ class EventBatch:
         if chunks is None:
             chunks = yield from self._build_chunks(event_filter, since)
             size = CHANGE_OVERHEAD_BYTES + sum(len(chunk.events) for chunk in chunks)
+            size += len(event_filter.start) + len(event_filter.end or b"")  # the key is kept too
             if size <= self._cache_budget_bytes:
                 self._chunk_cache[cache_key] = chunks
                 self._cache_budget_bytes -= size
@@ -427,8 +428,9 @@ class EventHistory:
                 transactions.append((revision, []))
             event = value[REVISION_BYTES:]
             _, changes = transactions[-1]
-            changes.append((event_key(event), event, value[:REVISION_BYTES]))
-            size += len(event) + CHANGE_OVERHEAD_BYTES
+            key = event_key(event)
+            changes.append((key, event, value[:REVISION_BYTES]))
+            size += len(key) + len(event) + CHANGE_OVERHEAD_BYTES
             if not number % _CHANGES_PER_STEP or time_slice.is_over():
                 yield from time_slice.pause()
         return EventBatch(self._keyspace, first, last, transactions)

@@ -461,6 +461,7 @@ class Http2Connection:
         size = end - start
         if (
             handler is None
+            or not stream.messages_received  # the first one counts towards the memory budget
             or stream.remote_closed
             or stream.reader.buffered_bytes
             or stream.is_plain_http

@@ -156,6 +156,16 @@ async def test_revoked_token_is_rejected_immediately(tmp_path: Path) -> None:
         assert await harness.call_once(PUT, metadata) == errors.INVALID_AUTH_TOKEN
 
 
+async def test_token_is_revoked_before_the_end_of_its_log_entry(tmp_path: Path) -> None:
+    async with authenticating_member(tmp_path) as harness:
+        harness.authenticator._now = harness.clock
+        head = RequestHeaders(b"", {b"token": harness.log_in("both")})
+        assert harness.authenticator.user_of(ResponseRecorder(), head) == "both"
+        harness.users.store.change_password("both", b"new")  # as the state machine does
+        harness.tokens.revoke_user("both")
+        assert harness.authenticator.user_of(ResponseRecorder(), head) == ""
+
+
 async def test_batches_are_admitted_as_each_call_would_be_alone(tmp_path: Path) -> None:
     """Tokens are cached, and adjacent calls with the same headers share one lookup."""
     seed = random.randrange(1 << 32)

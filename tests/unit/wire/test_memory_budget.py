@@ -201,6 +201,17 @@ async def test_large_upload_gets_no_window_until_memory_is_reserved() -> None:
     assert not budget.reserved_bytes
 
 
+@pytest.mark.parametrize("frame_bytes", [5000, 16_000])
+async def test_first_message_of_a_stream_counts_however_it_is_framed(frame_bytes: int) -> None:
+    client = InMemoryConnection()
+    data = prefixed(bytes(10_000))
+    parts = [data[at : at + frame_bytes] for at in range(0, len(data), frame_bytes)]
+    await client.feed(
+        client.headers(1, "Bidi"), *(frames.encode_frame(frames.DATA, 0, 1, x) for x in parts)
+    )
+    assert client.calls.inbound.retained_bytes >= 10_000
+
+
 async def test_large_headers_of_open_calls_count() -> None:
     client = InMemoryConnection()
     await client.feed(*(client.headers(n, "Echo", ("x", f"{n}" * 5000)) for n in (1, 3, 5)))

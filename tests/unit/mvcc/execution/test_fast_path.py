@@ -155,6 +155,16 @@ def test_txn_parser_notices_any_byte_that_is_off_by_one() -> None:
                 assert to_txn_request(found) == TxnRequest.FromString(message)
 
 
+@pytest.mark.parametrize("padding", range(1, 10))
+def test_padded_length_is_accepted_only_if_protobuf_accepts_it(padding: int) -> None:
+    put = b"\x0a\x81" + b"\x80" * (padding - 1) + b"\0k\x12\x01v"
+    if parse_plain_put(put) is not None:
+        assert PutRequest.FromString(put) == PutRequest(key=b"k", value=b"v")
+    message = encode_field(b"\x12", encode_field(b"\x12", put))
+    if (found := parse_fast_path_txn(message)) is not None:
+        assert to_txn_request(found) == TxnRequest.FromString(message)
+
+
 class MessageMutator:
     """Encodes the fast paths' requests, and corrupts a few bytes at any depth. The lengths around a
     corrupted field stay right, so the parser gets as far as that field.

@@ -164,6 +164,19 @@ def test_key_recreated_by_the_last_imported_record_keeps_its_earlier_version(
     check_view(store.keyspace, b"", None, 3, [encoded(kvs[0])], 0)
 
 
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_imported_version_keeps_its_lease_after_that_has_ended(
+    store: ModelledStore, is_deleted: bool
+) -> None:
+    old = KeyValue(key=b"a", create_revision=2, mod_revision=2, version=1, value=b"v", lease=99)
+    new = KeyValue(key=b"a", create_revision=2, mod_revision=3, version=2)
+    store.keyspace.import_record(packed(2), old, is_tombstone=False)
+    store.keyspace.import_record(packed(3), new, is_tombstone=is_deleted)
+    store.keyspace.write()
+    for form in range(3):
+        check_view(store.keyspace, b"", None, 2, [encoded(old)], form)
+
+
 def test_views_find_each_generation_of_recreated_keys(store: ModelledStore) -> None:
     for _ in range(20):
         store.put(b"a", b"b")

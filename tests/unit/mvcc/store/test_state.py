@@ -193,6 +193,15 @@ def test_value_cache_keeps_the_recently_used_values_that_fit(store: ModelledStor
             assert len(cached_keys(store)) <= 7
 
 
+def test_value_cache_is_charged_for_its_own_copy_of_a_long_key(store: ModelledStore) -> None:
+    store.keyspace.resize_cache(70_000)
+    keys = [key.ljust(5000) for key in KEYS]
+    for use in store.put, store.keyspace.get:
+        for key in keys:
+            use(key)
+            assert sum(map(store.keyspace.state.is_cached, keys)) <= 7
+
+
 def test_reads_of_a_txn_neither_evict_its_puts_nor_overfill_the_cache(store: ModelledStore) -> None:
     store.put(*KEYS, size=10_000)
     keyspace = store.reloaded()

@@ -1048,7 +1048,7 @@ async def test_long_queue_cuts_a_broadcast_short_and_a_longer_one_is_dropped(
             put_many(harness, hub, 2)
             while hub.events_delivered < delivered + 4:
                 await asyncio.sleep(0)
-            put_many(harness, hub, 1, bytes(size - watch_events.CHANGE_OVERHEAD_BYTES - 16))
+            put_many(harness, hub, 1, bytes(size - watch_events.CHANGE_OVERHEAD_BYTES - 18))
             await run_iterations()
         assert [each.id for each in watchers if each.unsynced_at is not None] == unsynced
         assert sink.revisions() == {number: list(range(2, 11)) for number in range(3)}

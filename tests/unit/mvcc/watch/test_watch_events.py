@@ -72,7 +72,7 @@ def test_recent_events_are_cached_in_bounded_batches_without_gaps(keyspace: Keys
         cached: list[tuple[int, int]] = []
         for revision, size in enumerate(sizes, 1):
             if size:
-                change = b"k", bytes(size - CHANGE_OVERHEAD_BYTES), b""
+                change = b"k", bytes(size - CHANGE_OVERHEAD_BYTES - 1), b""
                 history.add(EventBatch(keyspace, revision, revision, [(revision, [change])]))
             cached = [
                 bounds(run_to_completion(history.batch_at(each, revision)))
@@ -138,6 +138,14 @@ def test_chunks_end_with_the_transaction_that_fills_them_and_are_shared_within_a
     assert [(each.revision, each.event_count) for each in chunks(b"k0001")] == [(5, 2)]
     assert chunks(b"a") is not chunks(b"a")
     assert chunks(b"z") is not chunks(b"z")
+
+
+def test_cached_chunks_are_charged_for_the_keys_of_their_filter(keyspace: Keyspace) -> None:
+    put_numbered(keyspace, 2, 1000)
+    batch = stored_batch(keyspace, 2)
+    for event_filter in WatchFilter(b"k0001", b"l" * 10_000), WatchFilter(b"l" * 10_000, None):
+        first = run_to_completion(batch.chunks_incrementally(event_filter))
+        assert run_to_completion(batch.chunks_incrementally(event_filter)) is not first
 
 
 def test_filter_selects_the_same_events_from_a_single_change_as_from_a_batch(
