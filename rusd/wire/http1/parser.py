@@ -93,6 +93,8 @@ class RequestParser:
         except httptools.HttpParserCallbackError as error:
             if isinstance(error.__context__, HttpParseError):
                 raise error.__context__ from None
+            if isinstance(error.__context__, ValueError):  # from `urlsplit` or `int`
+                raise HttpParseError(400, "malformed request target or header") from None
             raise
         except httptools.HttpParserError as error:
             raise HttpParseError(400, f"malformed request: {error}") from None
@@ -141,6 +143,8 @@ class RequestParser:
         version = self._parser.get_http_version()
         if version not in ("1.0", "1.1"):
             raise HttpParseError(400, "malformed request line")
+        if self._parser.get_method() == b"CONNECT":  # llhttp always takes it for an upgrade
+            raise HttpParseError(400, "CONNECT is not supported")
         coding = headers.get("transfer-encoding")
         # llhttp rejects a request that has both Transfer-Encoding and Content-Length.
         if coding is not None and coding.lower() != "chunked":
