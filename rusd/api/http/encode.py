@@ -58,7 +58,7 @@ def _json_parts(descriptor: Descriptor, message: memoryview) -> Iterator[bytes]:
     separator = b""
     yield b"{"
     for number, runs in sorted(_field_runs(message).items()):
-        if sum(end - start for start, _, end in runs) <= _RUN_BYTES:
+        if sum(end - start for start, _, end in runs) <= _RUN_BYTES or _is_map(descriptor, number):
             whole = b"".join([message[start:end] for start, _, end in runs])
             if converted := to_json(descriptor, whole)[1:-1]:
                 yield separator + converted
@@ -78,6 +78,12 @@ def _json_parts(descriptor: Descriptor, message: memoryview) -> Iterator[bytes]:
         yield closing
         separator = b","
     yield b"}"
+
+
+def _is_map(descriptor: Descriptor, number: int) -> bool:
+    """Returns whether a field is a map, which is a list in protobuf but an object in JSON."""
+    entry = descriptor.fields_by_number[number].message_type
+    return entry is not None and bool(entry.GetOptions().map_entry)
 
 
 def _field_runs(message: memoryview) -> dict[int, list[list[int]]]:
