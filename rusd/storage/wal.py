@@ -77,6 +77,14 @@ _KIND_SNAPSHOT = 4
 _KIND_RESET = 5
 _SECTOR_BYTES: Final = 512
 _MAX_FRAME_BYTES: Final = 1 << 30
+_BODY_BYTES_BY_KIND: Final = {
+    _KIND_ENTRY: (_ENTRY_HEADER.size, _MAX_FRAME_BYTES),
+    _KIND_TYPED_ENTRY: (_TYPED_ENTRY_HEADER.size, _MAX_FRAME_BYTES),
+    _KIND_HARD_STATE: (_HARD_STATE.size, _HARD_STATE.size),
+    _KIND_SNAPSHOT: (_SNAPSHOT_RECORD.size, _SNAPSHOT_RECORD.size),
+    _KIND_RESET: (_SNAPSHOT_RECORD.size, _SNAPSHOT_RECORD.size),
+}
+"""The smallest and the largest body of each kind of record."""
 _AUTO_SYNC_BYTES: Final = 64 << 20
 """Once the buffered entries exceed this size, `Wal.write` syncs them without waiting for a call of
 `sync`.
@@ -543,6 +551,8 @@ class Wal:
             segment.last_index = segment.first_index - 1
             self._offset = 0
             for end, records in _read_frames(segment.path, self._bad_frame_handler(position)):
+                if records is None:
+                    raise CorruptWalError(segment.path, self._offset, "a record is malformed")
                 indexes: list[int] = []
                 for kind, body in records:
                     if kind in (_KIND_ENTRY, _KIND_TYPED_ENTRY):
@@ -653,7 +663,10 @@ def _intact_frames(directory: Path, errors: list[str]) -> Iterator[list[tuple[in
         while 0 <= offset < written:
             end = _frame_end(data, offset)
             if end is not None:
-                yield _decode_records(data, offset, end)
+                records = _decode_records(data, offset, end)
+                if records is None:
+                    errors.append(str(CorruptWalError(path, offset, "a record is malformed")))
+                yield records
                 offset = end
                 continue
             if path == paths[-1] and _is_torn(data, offset):
@@ -689,10 +702,11 @@ def read_intact_frames(directory: Path) -> Iterator[tuple[list[Entry], HardState
         offset = data.find(_MAGIC)
         while offset >= 0:
             end = _frame_end(data, offset)
-            if end is not None:
+            records = None if end is None else _decode_records(data, offset, end)
+            if records is not None:
                 entries = list[Entry]()
                 state = HardState()
-                for kind, body in _decode_records(data, offset, end):
+                for kind, body in records:
                     if kind in (_KIND_ENTRY, _KIND_TYPED_ENTRY):
                         entries.append(_decode_entry(kind, body))
                     elif kind == _KIND_HARD_STATE:
@@ -759,16 +773,17 @@ def _replay_span(span: _Span, entries: list[Entry]) -> None:
     offset = 0
     while offset < size:
         end = _frame_end(data, offset)
-        if end is None:
+        records = None if end is None else _decode_records(data, offset, end)
+        if end is None or records is None:
             raise CorruptWalError(path, span.start + offset, "a frame fails its checksum")
-        _replay_entries(_decode_records(data, offset, end), entries)
+        _replay_entries(records, entries)
         offset = end
 
 
 def _read_frames(
     path: Path, on_bad_frame: Callable[[bytes, int], None]
-) -> Iterator[tuple[int, list[tuple[int, bytes]]]]:
-    """Yields the end offset and the (kind, body) records of each frame of a segment.
+) -> Iterator[tuple[int, list[tuple[int, bytes]] | None]]:
+    """Yields the end offset and the result of `_decode_records` for each frame of a segment.
 
     At the first invalid frame, calls `on_bad_frame` with the segment's data and the offset, and
     stops.
@@ -784,16 +799,21 @@ def _read_frames(
         offset = end
 
 
-def _decode_records(data: bytes, offset: int, end: int) -> list[tuple[int, bytes]]:
-    """Returns kind and body of each record in the intact frame from `offset` to `end`."""
+def _decode_records(data: bytes, offset: int, end: int) -> list[tuple[int, bytes]] | None:
+    """Returns kind and body of each record in the intact frame from `offset` to `end`, or None if
+    one is malformed. A search past corruption can find such a frame in a client's value.
+    """
     records = []
     position = offset + _FRAME_HEADER.size
-    while position < end:
+    while position + _RECORD_HEADER.size <= end:
         kind, size = _RECORD_HEADER.unpack_from(data, position)
         position += _RECORD_HEADER.size
+        sizes = _BODY_BYTES_BY_KIND.get(kind)
+        if sizes is None or not sizes[0] <= size <= sizes[1]:
+            return None
         records.append((kind, data[position : position + size]))
         position += size
-    return records
+    return records if position == end else None
 
 
 def _read_segment(path: Path) -> bytes:
