@@ -21,8 +21,18 @@ from tests.support.wire.http2.in_memory import (
     InMemoryConnection,
     parse_responses,
 )
+from tests.support.wire.http2.random_connection import check_random_connection
 
 HANDSHAKE = frames.encode_settings({}) + frames.encode_frame(4, 1, 0)
+
+
+@pytest.mark.parametrize("count", [4, pytest.param(60, marks=pytest.mark.medium)])
+def test_random_connections_agree_with_h2_and_retain_bounded_memory(
+    count: int, request: pytest.FixtureRequest
+) -> None:
+    for seed in request.config.getoption("--seed") or random.sample(range(2**32), count):
+        print(f"seed {seed}")
+        check_random_connection(random.Random(seed), work=10_000)
 
 
 def random_session(rng: random.Random) -> bytes:

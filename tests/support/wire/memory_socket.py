@@ -1,0 +1,74 @@
+"""Drives a server's connections without sockets, and inspects what the server retains."""
+
+import asyncio
+import gc
+import logging
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import closing
+from logging.handlers import BufferingHandler
+from types import FunctionType, ModuleType
+from typing import Any
+
+import uvloop
+
+from rusd.wire.server import ListenerProtocols, Server, _ProtocolSniffer
+from tests.support.wire.http2.in_memory import FakeTransport, run_pending
+
+
+class MemorySocket(FakeTransport):
+    """A transport that also calls its protocol, as an event loop would."""
+
+    def __init__(self, protocol: asyncio.Protocol) -> None:
+        super().__init__()
+        self.protocol: Any = protocol
+        protocol.connection_made(self)
+
+    def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
+        self.protocol = protocol
+
+    async def deliver(self, data: bytes) -> None:
+        """Passes `data` to the protocol once that reads. Drops it if that takes a timer."""
+        for _ in range(50):
+            if data and self.reading and not self.closed:
+                self.protocol.data_received(data)
+                data = b""
+            await run_pending()
+            if self.closed or (self.reading and not data):
+                return
+
+    async def disconnect(self) -> None:
+        self.closed = True
+        self.protocol.connection_lost(None)
+        await run_pending()
+
+
+def connect(server: Server) -> MemorySocket:
+    """Returns a new client connection, whose first bytes choose HTTP/1.1 or HTTP/2."""
+    return MemorySocket(_ProtocolSniffer(server, ListenerProtocols.ALL))
+
+
+def run_without_errors(main: Callable[[logging.Logger], Coroutine[None, None, None]]) -> None:
+    """Runs `main(log)` in a new event loop. Fails if it logs an error, or a callback raises."""
+    log = logging.Logger("errors", logging.ERROR)
+    errors = BufferingHandler(capacity=1 << 30)
+    log.addHandler(errors)
+    with closing(uvloop.new_event_loop()) as loop:
+        loop.set_exception_handler(
+            lambda _, context: log.error(context["message"], exc_info=context.get("exception"))
+        )
+        try:
+            loop.run_until_complete(main(log))
+        finally:
+            assert not errors.buffer, errors.format(errors.buffer[0])
+
+
+def reachable(root: object, *excluded: object) -> Iterator[object]:
+    """Yields the data that `root` keeps alive, except through `excluded` or the event loop."""
+    seen = {id(root), id(asyncio.get_running_loop()), *map(id, excluded)}
+    pending = [root]
+    while pending:
+        yield (found := pending.pop())
+        for each in gc.get_referents(found):
+            if id(each) not in seen and not isinstance(each, (type, ModuleType, FunctionType)):
+                seen.add(id(each))
+                pending.append(each)
