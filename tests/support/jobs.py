@@ -177,6 +177,11 @@ SOAK: Final = {
         "python -P -m tests.fuzz --calls $CALLS --seed $SEED",
         checks="the whole API with arbitrary input",
     ),
+    "fuzz/bytes": Job(
+        "python -m tests.fuzz.targets --minutes $MINUTES --seed $SEED",
+        build=Build.INTERPRETED,  # atheris instruments bytecode
+        checks="the parsers of network input and of files, guided by coverage",
+    ),
     "fuzz/memory": Job(
         "python -m pytest -n0 tests/fuzz/test_memory_bound.py --seed $SEED",
         checks="a member's memory limit, under random floods of requests",
