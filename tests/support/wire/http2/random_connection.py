@@ -9,6 +9,7 @@ import gzip
 import logging
 import sys
 from collections import defaultdict
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count, pairwise
@@ -73,8 +74,9 @@ class _RandomConnection:
     fill only under uniform traffic, which a mix of all features would never produce.
     """
 
-    def __init__(self, rng: Random, log: logging.Logger) -> None:
+    def __init__(self, rng: Random, log: logging.Logger, only: Mapping[str, float] | None) -> None:
         self.rng = rng
+        self.only = only
         self.enabled_share = rng.uniform(0.1, 0.7)
         self.rates: dict[str, float] = {}
         self.field_order = defaultdict[str, float](rng.random)
@@ -83,6 +85,7 @@ class _RandomConnection:
         self.calls: dict[int, _Call] = {}
         self.open_calls: dict[int, _Call] = {}
         self.held: list[UnaryCall] = []
+        self.path = _UNARY_PATHS[0]
         self.last_header_bytes = 0
         self.log = log
         methods: list[UnaryMethod | StreamMethod] = [
@@ -101,6 +104,8 @@ class _RandomConnection:
         self.output = bytearray()
 
     def chance(self, feature: str) -> bool:
+        if self.only is not None:
+            return self.rng.random() < self.only.get(feature, 0)
         if feature not in self.rates:
             share = 0.7 if feature in _TABLE_FEATURES else self.enabled_share
             self.rates[feature] = self.rng.choice((0.1, 0.5, 1)) * (self.rng.random() < share)
@@ -191,9 +196,11 @@ class _RandomConnection:
 
     def open_call(self) -> None:
         rng = self.rng
-        is_stream = self.chance("streams") and rng.random() < 0.5
-        paths = _STREAM_PATHS if is_stream else _UNARY_PATHS
-        path = paths[wide(rng, len(paths) - 1)]
+        if rng.random() < 0.4:  # clients call a method several times in a row
+            paths = _STREAM_PATHS if self.chance("streams") and rng.random() < 0.5 else _UNARY_PATHS
+            self.path = paths[wide(rng, len(paths) - 1)]
+        path = self.path
+        is_stream = path in _STREAM_PATHS
         groups = self.random_fields(path)
         outcome = b"0"
         if self.chance("rejections") and rng.random() < 0.5:
@@ -396,10 +403,14 @@ def _list_bytes(fields: list[Field]) -> int:
     return sum(len(name) + len(value) + 32 for name, value in fields)
 
 
-def check_random_connection(rng: Random, work: int) -> None:
-    """Checks one connection. An ordinary call is about 10 units of `work`."""
+def check_random_connection(
+    rng: Random, work: int, only: Mapping[str, float] | None = None
+) -> None:
+    """Checks one connection. An ordinary call is about 10 units of `work`. `only` gives the rates
+    of the features to use, instead of random ones.
+    """
 
     async def main(log: logging.Logger) -> None:
-        await _RandomConnection(rng, log).run(work)
+        await _RandomConnection(rng, log, only).run(work)
 
     run_without_errors(main)

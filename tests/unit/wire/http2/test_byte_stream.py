@@ -26,13 +26,25 @@ from tests.support.wire.http2.random_connection import check_random_connection
 HANDSHAKE = frames.encode_settings({}) + frames.encode_frame(4, 1, 0)
 
 
-@pytest.mark.parametrize("count", [4, pytest.param(60, marks=pytest.mark.medium)])
+TABLE_CHURN = {"deadline": 1, "many names": 0.5, "batches": 1}
+STABLE_TABLE = {"repetition": 1, "request ID": 1, "literals": 1, "literal request ID": 1}
+
+
+@pytest.mark.parametrize(
+    ("count", "only"),
+    [
+        pytest.param(3, None, id="few"),
+        pytest.param(1, STABLE_TABLE, id="stable-table"),
+        pytest.param(40, None, id="many", marks=pytest.mark.medium),
+        pytest.param(40, TABLE_CHURN, id="table-churn", marks=pytest.mark.medium),
+    ],
+)
 def test_random_connections_agree_with_h2_and_retain_bounded_memory(
-    count: int, request: pytest.FixtureRequest
+    count: int, only: dict[str, float] | None, request: pytest.FixtureRequest
 ) -> None:
     for seed in request.config.getoption("--seed") or random.sample(range(2**32), count):
         print(f"seed {seed}")
-        check_random_connection(random.Random(seed), work=10_000)
+        check_random_connection(random.Random(seed), work=10_000, only=only)
 
 
 def random_session(rng: random.Random) -> bytes:
