@@ -12,7 +12,7 @@ import signal
 import sys
 import tempfile
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from operator import itemgetter
 from pathlib import Path
 from shutil import rmtree
@@ -178,12 +178,12 @@ class ArchivedKeyRange:
             target.usable_bases([self._histories[0].chain.base])
         )
 
-    def is_current(self, store: ObjectStore, target: RecoveryTarget) -> bool:
-        """Returns whether the loaded history can be reused for `target`: it already reaches
-        `target`, or nothing has been archived since it was loaded. Raises StoreError.
-        """
-        if target.is_reached(self._histories[-1].chain.last_header):
-            return True
+    def reaches(self, target: RecoveryTarget) -> bool:
+        """Returns whether the loaded history has all changes up to `target`."""
+        return target.is_reached(self._histories[-1].chain.last_header)
+
+    def is_current(self, store: ObjectStore) -> bool:
+        """Returns whether nothing has been archived since it was loaded. Raises StoreError."""
         listing = list_since_newest_base(store, self._timeline.name)
         return listing.last_sequence == self._timeline.listing.last_sequence
 
@@ -300,21 +300,19 @@ class QueryServer:
         start: bytes,
         end: bytes | None,
         since: RecoveryTarget,
-        until: RecoveryTarget,
-        is_first_page: bool,
+        is_settled: Callable[[ArchivedKeyRange], bool],
     ) -> ArchivedKeyRange:
-        """Returns the archived history of the keys in [`start`, `end`) that covers `since` to
-        `until`, from the cache if possible.
+        """Returns the archived history of the keys in [`start`, `end`) from `since` on.
 
-        Only the first page of a paginated query checks for newer changes, so that all pages see the
-        same history.
+        The cached one is used if nothing newer has been archived, or if it `is_settled`: newer
+        changes cannot alter the response.
         """
         cached = self._cached
         if (
             cached is not None
             and (cached.start, cached.end) == (start, end)
             and cached.starts_before(since)
-            and (not is_first_page or cached.is_current(self._store, until))
+            and (is_settled(cached) or cached.is_current(self._store))
         ):
             return cached
         del cached
@@ -326,7 +324,17 @@ class QueryServer:
     def _keys_at(self, request: pb.KeysAtRequest, current_revision: int) -> pb.KeysAtResponse:
         start, end = key_range(request.key, request.range_end)
         target = _recovery_target(request.at)
-        archived = self._load_key_range(start, end, target, target, not request.after_key)
+
+        def is_settled(cached: ArchivedKeyRange) -> bool:
+            if request.after_key:
+                return True  # all pages see the same history
+            if not cached.reaches(target):
+                return False
+            history, revision = cached.locate(target, current_revision)
+            _, later = history.adjacent_revisions(revision)
+            return later != 0
+
+        archived = self._load_key_range(start, end, target, is_settled)
         history, revision = archived.locate(target, current_revision)
         response = pb.KeysAtResponse(revision=revision, time=archived.time_of(revision))
         response.earlier, response.later = history.adjacent_revisions(revision)
@@ -343,7 +351,8 @@ class QueryServer:
         start, end = key_range(request.key)
         limit = min(request.limit or 100, _PAGE_REVISIONS)
         since = _recovery_target(request.since)
-        archived = self._load_key_range(start, end, since, NEWEST_TARGET, not request.before)
+        until = RecoveryTarget(revision=request.before - 1) if request.before else NEWEST_TARGET
+        archived = self._load_key_range(start, end, since, lambda cached: cached.reaches(until))
         response = pb.HistoryResponse()
         size = 0
         for event in archived.events():

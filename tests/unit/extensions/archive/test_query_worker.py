@@ -1,5 +1,6 @@
 """Historical queries read the cluster's own history, including across a restore."""
 
+import random
 import re
 from contextlib import closing
 
@@ -35,6 +36,34 @@ async def test_repeated_query_sees_later_changes(archive: ArchiveHarness) -> Non
             assert value_at(server, revision, time=later) == b"b", "the cluster is idle"
             with pytest.raises(TargetError, match="the archive ends at"):
                 value_at(server, revision + 1, time=later)
+
+
+async def test_cached_history_gives_the_same_responses_as_a_fresh_one(
+    archive: ArchiveHarness,
+) -> None:
+    seed = random.randrange(2**32)
+    print(f"seed {seed}")
+    rng = random.Random(seed)
+    async with archive.run_member("data") as member:
+        await archive.wait_caught_up(member)
+        timeline = member.archiver.timeline
+        revisions = [await archive.put(member, b"first")]
+        with server_of(archive, timeline) as history, server_of(archive, timeline) as keys_at:
+            for number in range(12):
+                if number % 3:
+                    revisions += [await archive.put(member, b"%d" % each) for each in range(2)]
+                # The later a revision, the more likely it is that the cached history lacks it.
+                before, at = (rng.choice(rng.choice((revisions, revisions[-3:]))) for _ in range(2))
+                since = pb.HistoryPoint(revision=1)
+                page = pb.ArchivedHistoryRequest(key=b"k", since=since, before=before)
+                point = pb.KeysAtRequest(key=b"k", at=pb.HistoryPoint(revision=at))
+                for server, kind, request in (
+                    (history, QUERY_HISTORY, page.SerializeToString()),
+                    (keys_at, QUERY_KEYS_AT, point.SerializeToString()),
+                ):
+                    with server_of(archive, timeline) as fresh:
+                        expected = fresh.respond(kind, request, revisions[-1])
+                    assert server.respond(kind, request, revisions[-1]) == expected
 
 
 async def test_query_before_the_archive_names_a_usable_revision(archive: ArchiveHarness) -> None:
