@@ -176,7 +176,7 @@ class ChainChecker:
         starts = {base.base.first_sequence, base.sequence + 1}
         starts = {each for each in starts if listed.first < each <= listed.last}
         name = listed.info.name
-        key = (listed.info, starts)
+        key = (listed.info, max(base.base.first_sequence, listed.first), starts)
         known = self._verified_segments.get(name)
         if known is not None and known.fingerprint == key:
             return known.result
