@@ -302,8 +302,10 @@ class WatchHub:
         Task(in_loop_shares(work, self._now), self._loop.call_soon).run_step()
 
     def _decrease_watcher_count(self, count: int) -> None:
-        """Decreases the watcher count, and drops all buffered events when it reaches zero."""
+        """Decreases the watcher count, and drops the buffered events that no watcher needs."""
         self._watcher_count -= count
+        if not self._unsynced:
+            self._event_history.drop_loaded_batches()
         if not self._watcher_count:
             self._keyspace.has_watchers = False
             self._keyspace.undelivered_txns.clear()

@@ -566,6 +566,28 @@ async def test_event_history_is_loaded_in_bounded_batches(
         assert counts == [100, 70, 40]
 
 
+@pytest.mark.parametrize("closes_stream", [False, True])
+async def test_loaded_batches_are_dropped_with_the_last_unsynced_watcher(
+    tmp_path: Path, closes_stream: bool
+) -> None:
+    with closing(open_harness(tmp_path, history_batch_revisions=4)) as harness:
+        hub = WatchHub(harness.keyspace)
+        put_many(harness, hub, 20)
+        slow = RecordingSink()
+        slow.capacity = 1
+        watcher = Watcher(0, WATCH_ALL_KEYS, 2, slow)
+        hub.add(Watcher(0, WATCH_ALL_KEYS, harness.keyspace.revision + 1, RecordingSink()))
+        hub.add(watcher)
+        while hub._is_catching_up:
+            await asyncio.sleep(0)
+        assert cached_batches(hub)
+        if closes_stream:
+            hub.remove_all(slow, [watcher])
+        else:
+            hub.remove(watcher)
+        assert not cached_batches(hub)
+
+
 async def test_long_catch_up_does_not_starve_other_watchers(tmp_path: Path) -> None:
     with closing(open_harness(tmp_path)) as harness:
         hub = WatchHub(harness.keyspace)
