@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from rusd.api.http.access_control import HostAndCorsFilter
 from rusd.api.http.gateway import JsonGateway
@@ -46,10 +46,9 @@ _LIMITS: Final = ServerLimits(
     control_frame_burst=8,
 )
 """Limits that short inputs reach."""
+_MESSAGE_TYPES: Final[tuple[Any, Any]] = RangeRequest.DESCRIPTOR, RangeResponse.DESCRIPTOR
 _ROUTES: Final = {
-    f"/v3{path}": GatewayRoute(
-        path.encode(), RangeRequest.DESCRIPTOR, RangeResponse.DESCRIPTOR, is_stream, is_stream
-    )
+    f"/v3{path}": GatewayRoute(path.encode(), *_MESSAGE_TYPES, is_stream, is_stream)
     for path, is_stream in (("/s/echo", False), ("/s/hold", False), ("/s/bidi", True))
 }
 

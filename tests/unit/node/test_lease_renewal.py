@@ -308,7 +308,8 @@ async def test_renewal_of_shortened_leases_waits_for_their_checkpoint(is_applied
     member = Renewals()
     for lease in 7, 8:
         member.lessor.checkpoint(lease, 5)
-    renewal = asyncio.create_task(member.peers.handlers[PeerMethod.KEEP_ALIVE](2, int64s(1, 7, 8)))
+    keep_alive = member.peers.handlers[PeerMethod.KEEP_ALIVE]
+    renewal = asyncio.ensure_future(keep_alive(2, int64s(1, 7, 8)))
     await asyncio.sleep(1)
     assert member.checkpoints() == [[(7, 0, 0), (8, 0, 0)]]
     _, _, proposal = member.proposals.pop()

@@ -9,7 +9,7 @@ import gzip
 import logging
 import sys
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count, pairwise
@@ -157,7 +157,7 @@ class _RandomConnection:
         """Returns a request's header fields by group. They may exceed the limit by a little."""
         rng = self.rng
         room = self.server.limits.max_header_bytes + 12_000
-        optional = {
+        optional: dict[str, Callable[[], list[Field]]] = {
             "deadline": lambda: [(b"grpc-timeout", b"%dS" % (3600 + wide(rng, 99_000)))],
             "gzip": lambda: [(b"grpc-encoding", b"gzip")],
             "user": lambda: [(b"token", b"%d" % rng.randrange(3))],

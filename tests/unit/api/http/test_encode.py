@@ -85,7 +85,9 @@ def test_json_chunks_and_lines_agree_with_json_format() -> None:
         data = random_message(descriptor, rng, size_bytes).SerializeToString()
         # The same bytes as another type, and earlier messages, which may still be cached.
         recent = [(descriptor, data), *recent[:5]]
-        same_bytes = [(kind.DESCRIPTOR, b"\x10\x01") for kind in (rpc.TxnResponse, KeyValue)]
+        same_bytes: list[tuple[Any, bytes]] = [
+            (kind.DESCRIPTOR, b"\x10\x01") for kind in (rpc.TxnResponse, KeyValue)
+        ]
         for kind, message in (recent[0], rng.choice(recent), rng.choice(same_bytes)):
             parsed = GetMessageClass(kind).FromString(message)
             expected = MessageToDict(parsed, preserving_proto_field_name=True)
