@@ -111,6 +111,7 @@ def keys_at(
         if not response.more:
             return result
         request.after_key = response.kvs[-1].key
+        request.at.revision = response.revision  # the archive may grow between pages
 
 
 def diff_from_archive(

@@ -171,21 +171,24 @@ class ArchivedKeyRange:
         self._scratch.cleanup()
 
     def starts_before(self, target: RecoveryTarget) -> bool:
-        """Returns whether the loaded history includes the revision or time `target`, or already
-        starts where the archive's recovery window starts.
+        """Returns whether the loaded history starts before the revision or time `target`, or where
+        the archive's recovery window starts.
         """
-        return self.starts_at_oldest_base or bool(
-            target.usable_bases([self._histories[0].chain.base])
+        first = self._histories[0]
+        return self.starts_at_oldest_base or (
+            first.base.end.revision != target.revision
+            and bool(target.usable_bases([first.chain.base]))
         )
 
     def reaches(self, target: RecoveryTarget) -> bool:
         """Returns whether the loaded history has all changes up to `target`."""
-        return target.is_reached(self._histories[-1].chain.last_header)
+        chain = self._histories[-1].chain
+        return chain.timeline is self._timeline and target.is_reached(chain.last_header)
 
     def is_current(self, store: ObjectStore) -> bool:
         """Returns whether nothing has been archived since it was loaded. Raises StoreError."""
-        listing = list_since_newest_base(store, self._timeline.name)
-        return listing.last_sequence == self._timeline.listing.last_sequence
+        now, then = list_since_newest_base(store, self._timeline.name), self._timeline.listing
+        return now.last_sequence == then.last_sequence and now.manifests == then.manifests
 
     def locate(
         self, target: RecoveryTarget, current_revision: int
@@ -326,10 +329,10 @@ class QueryServer:
         target = _recovery_target(request.at)
 
         def is_settled(cached: ArchivedKeyRange) -> bool:
-            if request.after_key:
-                return True  # all pages see the same history
             if not cached.reaches(target):
                 return False
+            if request.after_key:
+                return True  # only the first page's `later` matters
             history, revision = cached.locate(target, current_revision)
             _, later = history.adjacent_revisions(revision)
             return later != 0

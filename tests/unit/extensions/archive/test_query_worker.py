@@ -2,7 +2,9 @@
 
 import random
 import re
-from contextlib import closing
+from collections.abc import Callable
+from contextlib import ExitStack, closing
+from pathlib import Path
 
 import pytest
 
@@ -12,7 +14,10 @@ from rusd.extensions.archive.objectstore.connect import open_store
 from rusd.extensions.archive.query_client import QUERY_HISTORY, QUERY_KEYS_AT
 from rusd.extensions.archive.query_worker import QueryServer
 from rusd.pb import insight_pb2 as pb
+from rusd.pb.rpc_pb2 import CompactionRequest
 from tests.support.archive.harness import ArchiveHarness
+
+Query = pb.KeysAtRequest | pb.ArchivedHistoryRequest
 
 
 def server_of(archive: ArchiveHarness, timeline: str) -> closing[QueryServer]:
@@ -38,6 +43,23 @@ async def test_repeated_query_sees_later_changes(archive: ArchiveHarness) -> Non
                 value_at(server, revision + 1, time=later)
 
 
+def assert_same_as_fresh(
+    archive: ArchiveHarness, timeline: str, server: QueryServer, request: Query
+) -> None:
+    kind = QUERY_KEYS_AT if isinstance(request, pb.KeysAtRequest) else QUERY_HISTORY
+    with server_of(archive, timeline) as fresh:
+        expected = fresh.respond(kind, request.SerializeToString(), 0)
+    assert server.respond(kind, request.SerializeToString(), 0) == expected
+
+
+def keys_at(revision: int, after_key: bytes = b"") -> pb.KeysAtRequest:
+    return pb.KeysAtRequest(key=b"k", at=pb.HistoryPoint(revision=revision), after_key=after_key)
+
+
+def history(since: int, before: int = 0) -> pb.ArchivedHistoryRequest:
+    return pb.ArchivedHistoryRequest(key=b"k", since=pb.HistoryPoint(revision=since), before=before)
+
+
 async def test_cached_history_gives_the_same_responses_as_a_fresh_one(
     archive: ArchiveHarness,
 ) -> None:
@@ -48,22 +70,47 @@ async def test_cached_history_gives_the_same_responses_as_a_fresh_one(
         await archive.wait_caught_up(member)
         timeline = member.archiver.timeline
         revisions = [await archive.put(member, b"first")]
-        with server_of(archive, timeline) as history, server_of(archive, timeline) as keys_at:
-            for number in range(12):
+        with ExitStack() as stack:
+            servers = [stack.enter_context(server_of(archive, timeline)) for _ in range(3)]
+            for number in range(9):
                 if number % 3:
                     revisions += [await archive.put(member, b"%d" % each) for each in range(2)]
                 # The later a revision, the more likely it is that the cached history lacks it.
                 before, at = (rng.choice(rng.choice((revisions, revisions[-3:]))) for _ in range(2))
-                since = pb.HistoryPoint(revision=1)
-                page = pb.ArchivedHistoryRequest(key=b"k", since=since, before=before)
-                point = pb.KeysAtRequest(key=b"k", at=pb.HistoryPoint(revision=at))
-                for server, kind, request in (
-                    (history, QUERY_HISTORY, page.SerializeToString()),
-                    (keys_at, QUERY_KEYS_AT, point.SerializeToString()),
-                ):
-                    with server_of(archive, timeline) as fresh:
-                        expected = fresh.respond(kind, request, revisions[-1])
-                    assert server.respond(kind, request, revisions[-1]) == expected
+                requests: list[Query] = [history(1, before), keys_at(at), keys_at(0, b"a")]
+                for server, request in zip(servers, requests, strict=True):
+                    assert_same_as_fresh(archive, timeline, server, request)
+
+
+@pytest.mark.parametrize("query", [keys_at, history])
+async def test_query_at_the_cached_base_backup_sees_the_history_before_it(
+    archive: ArchiveHarness, query: Callable[[int], Query]
+) -> None:
+    async with archive.run_member("data") as member:
+        await archive.put(member, b"a")
+        base = await archive.put(member, b"b")
+        await member.request(CompactionRequest(revision=base, physical=True))
+        await archive.advance(member, member.archiver.settings.base_interval + 10)
+        newest = await archive.put(member, b"c")
+    with server_of(archive, member.archiver.timeline) as server:
+        for revision in newest, base:
+            assert_same_as_fresh(archive, member.archiver.timeline, server, query(revision))
+
+
+async def test_repeated_query_sees_the_first_base_backup_after_a_restore(
+    archive: ArchiveHarness, tmp_path: Path
+) -> None:
+    async with archive.run_member("data") as member:
+        shared = await archive.put(member, b"shared")
+    async with archive.run_member(archive.restore(f"--at={shared}")) as member:
+        await archive.put(member, b"new")
+    timeline = member.archiver.timeline
+    (manifest,) = (x for x in archive.objects() if timeline in str(x) and "manifest" in x.name)
+    with server_of(archive, timeline) as server:
+        unfinished = manifest.rename(tmp_path / "unfinished")
+        assert_same_as_fresh(archive, timeline, server, history(1))
+        unfinished.rename(manifest)
+        assert_same_as_fresh(archive, timeline, server, history(1))
 
 
 async def test_query_before_the_archive_names_a_usable_revision(archive: ArchiveHarness) -> None:
