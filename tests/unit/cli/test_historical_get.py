@@ -15,7 +15,7 @@ class GrowingArchive:
     def __init__(self) -> None:
         self._revision = 1
 
-    def call(self, method: object, request: Any, timeout_s: float = 0) -> pb.KeysAtResponse:
+    def call(self, method: object, request: Any, _timeout_s: float = 0) -> pb.KeysAtResponse:
         if method is not KEYS_AT_METHOD:
             raise CtlRequestError("the member does not know which revision was current")
         self._revision += 1
