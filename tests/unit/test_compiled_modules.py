@@ -7,6 +7,7 @@ but a bug if it is kept for lazy consumption: the list may be huge or infinite.
 
 import ast
 import importlib
+import inspect
 import pkgutil
 import re
 import sys
@@ -17,6 +18,7 @@ from pathlib import Path
 import pytest
 
 import rusd
+from rusd.auth.permissions import IntervalSet
 
 ROOT = Path(__file__).parents[2]
 LAZY_CONSUMERS = {
@@ -93,7 +95,9 @@ def test_no_compiled_object_has_a_weak_reference() -> None:
     }
     assert {name: uses for name, uses in found.items() if uses} == {
         "steps.py": ["from weakref import WeakKeyDictionary"],  # its keys are event loops
+        "lessor.py": ["from weakref import ref"],  # to an `IntervalSet`
     }
+    assert Path(inspect.getfile(IntervalSet)).name not in found
 
 
 def test_compiled_modules_have_no_lazy_generator_expression() -> None:

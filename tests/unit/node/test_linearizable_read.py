@@ -116,16 +116,16 @@ async def test_applied_entry_releases_no_read_that_needs_a_later_one(
 ) -> None:
     await cluster.wait_until_synced()
     cluster.drop_messages(MessageKind.APPEND, 2)
-    waiting = cluster[2].consensus.read_index._reads_awaiting_apply
+    index = cluster[2].consensus.read_index  # a periodic sweep replaces its lists
     reads: list[asyncio.Future[Exception | None]] = []
     for key in b"first", b"second":
         await cluster[1].write(key)
         reads.append(asyncio.ensure_future(cluster[2].read()))
-        await until(lambda: len(waiting) == len(reads), "the read is confirmed")
+        await until(lambda: len(index._reads_awaiting_apply) == len(reads), "the read is confirmed")
     append = next(each for each in cluster.dropped if each.entries)
-    cluster[2].replica.receive([replace(append, commit=waiting[0].index)])
+    cluster[2].replica.receive([replace(append, commit=index._reads_awaiting_apply[0].index)])
     assert await reads[0] is None
-    assert (cluster[2].has_key(b"second"), len(waiting)) == (False, 1)
+    assert (cluster[2].has_key(b"second"), len(index._reads_awaiting_apply)) == (False, 1)
     cluster.heal()
     cluster[1].replica.report_unreachable(2)
     await cluster.wait_until_synced()
