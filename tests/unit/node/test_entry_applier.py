@@ -105,7 +105,7 @@ def put_request(caller: object, tag: int, key: bytes = b"k", lease: int = 0) -> 
     return EntryRequest(RequestKind.PUT, request.SerializeToString(), request, caller, tag)
 
 
-def test_each_request_is_answered_or_diverted_even_if_a_response_fails(tmp_path: Path) -> None:
+def test_each_request_is_completed_or_diverted_even_if_a_response_fails(tmp_path: Path) -> None:
     client = ResponseRecorder()
     broken = Mock(spec=ResponseRecorder)
     broken.reply.side_effect = broken.fail.side_effect = ValueError

@@ -506,12 +506,12 @@ async def test_delayed_replica_tells_up_to_where_it_lacks_only_key_writes(
 async def test_only_delayed_requests_count_as_key_writes(tmp_path: Path) -> None:
     with ScriptedMember(tmp_path) as member:
         await member.follow()
-        answers: list[bool] = []
-        member.on_apply = lambda: answers.append(member.replica.lacks_only_key_writes(2))
+        results: list[bool] = []
+        member.on_apply = lambda: results.append(member.replica.lacks_only_key_writes(2))
         member.commit(PUT, PUT)
         member.is_stalled = True
         member.commit(PUT, kind=EntryKind.EPOCH)
-        assert [*answers, member.replica.lacks_only_key_writes(4)] == [False] * 3
+        assert [*results, member.replica.lacks_only_key_writes(4)] == [False] * 3
 
 
 # Stopping.

@@ -1,4 +1,4 @@
-"""Responses that are read in place give the same answers as protobuf."""
+"""Responses that are read in place give the same results as protobuf."""
 
 import random
 from collections.abc import Iterator

@@ -188,7 +188,7 @@ class CheckingStream:
         raise AssertionError(f"{watcher} has too large events")
 
     def on_caught_up(self) -> None:
-        """Answers a progress request as the Watch service does."""
+        """Responds to a progress request as the Watch service does."""
         hub = self.scenario.hub
         if self.progress_revision and not hub.has_unsynced(self):
             if hub.synced_revision < self.progress_revision or hub.is_broadcasting:
@@ -1139,7 +1139,7 @@ async def test_snapshot_finishes_the_queued_broadcasts_before_any_progress_notif
         assert sink.revisions() == {number: [2, 3, 4, 5] for number in range(5)}
 
 
-async def test_waiting_stream_is_notified_once_by_the_next_batch_even_if_nobody_watches_it(
+async def test_waiting_stream_is_notified_once_by_the_next_batch_even_if_it_is_unwatched(
     tmp_path: Path,
 ) -> None:
     with closing(open_harness(tmp_path)) as harness:

@@ -108,7 +108,7 @@ async def test_round_trip_time_is_the_recent_mean_without_the_slowest() -> None:
 
 
 @in_virtual_time
-async def test_learner_probes_only_the_leader_and_stopped_monitor_nobody() -> None:
+async def test_learner_probes_only_the_leader_and_stopped_monitor_no_member() -> None:
     links = Links()
     links.delays_s = {2: inf, 3: inf}
     await links.tick()
