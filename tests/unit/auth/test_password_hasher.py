@@ -13,7 +13,7 @@ import pytest
 
 from rusd.auth.bcrypt_worker import THREAD_COUNT
 from rusd.auth.errors import PasswordTooLongError
-from rusd.auth.password_hasher import LoginSource, PasswordHasher
+from rusd.auth.password_hasher import DEFAULT_BCRYPT_COST, LoginSource, PasswordHasher
 
 CHEAP_COST = 4
 TIMEOUT_S = 60.0
@@ -66,6 +66,10 @@ async def test_no_password_matches_a_missing_hash(hashed: bytes | None) -> None:
     async with started_hasher() as hasher:
         for password in ("", "x"):
             assert not await hasher.verify(password, hashed, ANN)
+
+
+def test_default_cost_is_etcds() -> None:
+    assert DEFAULT_BCRYPT_COST == 10
 
 
 async def test_dummy_hash_costs_as_much_as_a_real_one() -> None:

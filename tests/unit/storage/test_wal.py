@@ -890,7 +890,7 @@ def test_incomplete_read_is_not_taken_for_the_end_of_the_wal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     open_wal(tmp_path).close()
-    monkeypatch.setattr(os, "fstat", lambda _: SimpleNamespace(st_size=4097))
+    monkeypatch.setattr(os, "fstat", lambda _: os.stat_result([0] * 6 + [4097] + [0] * 3))
     with pytest.raises(OSError, match="ended at byte 4096, before its end"):
         is_unused(tmp_path)
 

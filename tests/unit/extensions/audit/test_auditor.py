@@ -162,10 +162,10 @@ async def test_prefix_filter_keeps_overlapping_ranges_and_denials(tmp_path: Path
         await audited.call("root", "/Put", key=b"a")
         await audited.call("root", "/Txn", success=[_put(b"a"), _put(b"x1")])
         await audited.call("nobody", "/Put", key=b"b")
-        # A repeated key field, and a length that only the fast path accepts.
+        # A repeated key field, and a padded length, which is malformed.
         await audited.call("root", "/Put", b"\x0a\x01a\x12\x00", key=b"x2")
         await audited.call("root", "/Put", b"\x0a\x82" + b"\x80" * 7 + b"\x00x3\x12\x00")
-        assert columns(await audited.new_lines(), "key") == [("x1",), ("b",), ("x2",), ("x3",)]
+        assert columns(await audited.new_lines(), "key") == [("x1",), ("b",), ("x2",), (None,)]
 
 
 @pytest.mark.parametrize("count", [1, KeyCountRules().max_small_request_keys + 1])
