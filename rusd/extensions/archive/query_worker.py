@@ -187,7 +187,8 @@ class ArchivedKeyRange:
 
     def is_current(self, store: ObjectStore) -> bool:
         """Returns whether nothing has been archived since it was loaded. Raises StoreError."""
-        now, then = list_since_newest_base(store, self._timeline.name), self._timeline.listing
+        now = list_since_newest_base(store, self._timeline.name)
+        then = self._timeline.listing
         return now.last_sequence == then.last_sequence and now.manifests == then.manifests
 
     def locate(
