@@ -5,6 +5,7 @@ import socket
 from collections.abc import Callable
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
+from threading import Lock
 from typing import ParamSpec, TypeVar
 
 from rusd.node.environment import Environment
@@ -54,7 +55,13 @@ class _ObservedExecutor(ThreadPoolExecutor):
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         for callback in self._environment.on_submit:
             callback(getattr(fn, "func", fn).__name__)
-        return super().submit(fn, *args, **kwargs)
+
+        def run() -> T:
+            with self._environment.start_lock:
+                pass
+            return fn(*args, **kwargs)
+
+        return super().submit(run)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         assert not wait, "that would block the event loop"
@@ -69,6 +76,8 @@ class ObservedEnvironment(Environment):
     open_pools: list[str] = field(default_factory=list)
     on_submit: list[Callable[[str], None]] = field(default_factory=list)
     """Called with the name of each function that is about to go to a thread."""
+    start_lock: Lock = field(default_factory=Lock)
+    """While a test holds it, no thread starts a function."""
 
     def create_executor(self, threads: int, name: str) -> Executor:
         return _ObservedExecutor(threads, name, self)

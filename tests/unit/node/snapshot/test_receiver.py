@@ -120,13 +120,13 @@ async def test_invalid_offer_is_refused(tmp_path: Path) -> None:
             assert [await remote.receive(), *await remote.receive_rest()] == expected
         assert member.stats == (0, 0, 3)
 
-        stopping: list[asyncio.Task[None]] = []
-        member.environment.on_submit.append(
-            lambda _: stopping.append(asyncio.create_task(member.stop()))
-        )
-        remote = await member.offer(valid)
+        submitted: list[str] = []
+        member.environment.on_submit.append(submitted.append)
+        with member.environment.start_lock:
+            remote = await member.offer(valid)
+            await until(lambda: submitted == ["decode_manifest"], "the offer is being decoded")
+            await member.stop()
         assert await remote.receive_rest() == refusal("the receiver does not need the snapshot")
-        await stopping[0]
 
 
 async def test_offer_after_stop_is_refused(tmp_path: Path) -> None:

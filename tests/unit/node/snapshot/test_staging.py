@@ -3,8 +3,10 @@
 import errno
 import os
 import stat
+from collections.abc import Iterator
 from pathlib import Path
-from unittest.mock import patch
+from types import SimpleNamespace
+from unittest.mock import Mock, patch
 from zlib import crc32
 
 import pytest
@@ -20,11 +22,12 @@ CHECKSUMS = {number: crc32(content) for number, content in enumerate(CONTENT)}
 
 
 @pytest.fixture
-def staging(tmp_path: Path) -> StagingDir:
-    """Returns a staging directory that expects all of `FILES`."""
+def staging(tmp_path: Path) -> Iterator[StagingDir]:
+    """A staging directory that expects all of `FILES`."""
     made = StagingDir(tmp_path, 77)
     made.begin(FILES)
-    return made
+    yield made
+    made._sync_executor.shutdown()  # or its pending calls would reach the next test's patches
 
 
 def write_chunk(staging: StagingDir, number: int, offset: int, data: bytes) -> None:
@@ -121,17 +124,16 @@ def test_chunk_must_continue_the_file_that_is_open(staging: StagingDir) -> None:
 def test_finished_files_are_private_durable_and_closed(staging: StagingDir) -> None:
     synced: list[int] = []
     opened: list[int] = []
-    write = os.write
-    open_file = os.open
+    closed = Mock(wraps=os.close)
 
     def record_open(path: Path, flags: int, mode: int = 0o777) -> int:
-        opened.append(open_file(path, flags, mode))
+        opened.append(os.open(path, flags, mode))
         return opened[-1]
 
+    # A copy of `os`, because other threads and finalizers also open and close files.
+    calls = {"open": record_open, "close": closed, "write": lambda fd, data: os.write(fd, data[:3])}
     with (
-        patch("os.write", lambda descriptor, data: write(descriptor, data[:3])),
-        patch("os.open", record_open),
-        patch("os.close", wraps=os.close) as closed,
+        patch("rusd.node.snapshot.staging.os", SimpleNamespace(**vars(os) | calls)),
         patch("rusd.runtime.syscalls.sync", lambda fd: synced.append(os.fstat(fd).st_ino)),
     ):
         write_chunk(staging, 0, 0, b"abandoned")
