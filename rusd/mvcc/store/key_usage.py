@@ -31,7 +31,7 @@ _HISTORY_STRIDE_DIVISOR: Final = 20
 """Controls how many old revisions are sampled to estimate their size: after n rows have been
 scanned, one in every n / `_HISTORY_STRIDE_DIVISOR` is read.
 """
-_MAX_HISTORY_STRIDE: Final = 500
+_MAX_HISTORY_STRIDE = 500  # not Final, so that tests get exact sizes from a compiled module too
 """The largest sampling interval for estimating the size of old revisions: at least one in this many
 is read from disk.
 """
@@ -39,7 +39,7 @@ _READS_PER_YIELD: Final = 4
 """How many rows are read from the backend before yielding to the event loop. Each of them may wait
 for the disk.
 """
-_TOMBSTONE_STRIDE: Final = 100
+_TOMBSTONE_STRIDE = 100  # not Final, like `_MAX_HISTORY_STRIDE`
 """The sampling interval for estimating the size of keys that a large range delete removed: one in
 this many is read from disk.
 """

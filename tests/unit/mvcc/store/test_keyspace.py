@@ -75,11 +75,13 @@ def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(read_view, "_MAX_IN_MEMORY_RANGE_KEYS", 3)
     monkeypatch.setattr(historical_view, "_ROWS_PER_CHECK", 2)
     monkeypatch.setattr(historical_view, "_KEYS_PER_PART", 3)
+    # The model has exact sizes, so the usage scan must sample every row.
+    monkeypatch.setattr(key_usage, "_MAX_HISTORY_STRIDE", 1)
+    monkeypatch.setattr(key_usage, "_TOMBSTONE_STRIDE", 1)
     if is_compiled():
         return  # that build inlines what follows, and is tested with the real sizes
     monkeypatch.setattr(ranges, "_STREAM_CHUNK_BYTES", 200)
     monkeypatch.setattr(key_usage, "_ROWS_PER_CHUNK", 3)
-    monkeypatch.setattr(key_usage, "_TOMBSTONE_STRIDE", 1)
     monkeypatch.setattr(ranges, "_KEYS_PER_STEP", 2)
     monkeypatch.setattr(key_history, "_EVENTS_PER_YIELD", 2)
     monkeypatch.setattr("rusd.mvcc.store.rows.LARGE_KV_BYTES", 500)
