@@ -80,7 +80,7 @@ class JwtTokens:
     def _verify(self, token: str) -> tuple[AuthIdentity, float]:
         try:
             claims = jwt.decode(token, self._verify_key, [self._method], options=_DECODE_OPTIONS)
-            expires = float(claims.get("exp", "inf"))
+            expires = float(int(claims["exp"]) if "exp" in claims else "inf")  # as PyJWT rounds
         except (jwt.PyJWTError, ValueError, OverflowError, RecursionError):
             raise InvalidAuthTokenError from None
         return _identity_from_claims(claims), expires

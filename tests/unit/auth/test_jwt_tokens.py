@@ -115,6 +115,17 @@ def test_cached_jwt_expires(tmp_path: Path) -> None:
     assert not accepts_token(tokens, token)
 
 
+def test_cached_jwt_expires_at_a_whole_second_as_in_pyjwt(tmp_path: Path) -> None:
+    clock = OffsetClock()
+    tokens = hs256(tmp_path, clock)
+    second = int(clock()) + 300
+    token = jwt.encode(CLAIMS | {"exp": second + 0.9}, SECRET)
+    clock.offset_s = second - 0.1 - clock()
+    assert accepts_token(tokens, token)
+    clock.offset_s += 0.2
+    assert not accepts_token(tokens, token)
+
+
 def test_jwt_cache_is_bounded_in_bytes(tmp_path: Path) -> None:
     tokens = hs256(tmp_path)
     tracemalloc.start()
