@@ -674,12 +674,7 @@ def _intact_frames(directory: Path, errors: list[str]) -> Iterator[list[tuple[in
             errors.append(str(CorruptWalError(path, offset, "a frame fails its checksum")))
             yield None
             # Values may look like frames: skip the whole frame if its length is intact.
-            header = data[offset : offset + _FRAME_HEADER.size].ljust(_FRAME_HEADER.size)
-            _, _, length, length_crc = _FRAME_HEADER.unpack(header)
-            is_intact = zlib.crc32(_FRAME_LENGTH.pack(length)) == length_crc
-            offset = (
-                offset + _FRAME_HEADER.size + length if is_intact else data.find(_MAGIC, offset + 1)
-            )
+            offset = _declared_end(data, offset) or data.find(_MAGIC, offset + 1)
 
 
 def is_unused(directory: Path) -> bool:
@@ -845,19 +840,26 @@ def _read_exactly(file: BinaryIO, offset: int, size: int) -> bytes:
     return data
 
 
-def _frame_end(data: bytes, offset: int) -> int | None:
-    """Returns the end offset of the frame at `offset`, or None if it is incomplete or invalid."""
+def _declared_end(data: bytes, offset: int) -> int | None:
+    """Returns where the frame at `offset` ends by its header, or None if its length is corrupt."""
     if offset + _FRAME_HEADER.size > len(data):
         return None
-    magic, crc, length, length_crc = _FRAME_HEADER.unpack_from(data, offset)
-    packed = _FRAME_LENGTH.pack(length)
-    if magic != _MAGIC or zlib.crc32(packed) != length_crc or length > _MAX_FRAME_BYTES:
+    _, _, length, length_crc = _FRAME_HEADER.unpack_from(data, offset)
+    # The checksum alone would accept erased flash: four bytes of 0xFF are their own CRC-32.
+    # Guard: storage/test_wal.py
+    if zlib.crc32(_FRAME_LENGTH.pack(length)) != length_crc or length > _MAX_FRAME_BYTES:
         return None
-    start = offset + _FRAME_HEADER.size
-    records = data[start : start + length]
-    if len(records) != length or zlib.crc32(records, zlib.crc32(packed)) != crc:
+    return offset + _FRAME_HEADER.size + int(length)
+
+
+def _frame_end(data: bytes, offset: int) -> int | None:
+    """Returns the end offset of the frame at `offset`, or None if it is incomplete or invalid."""
+    end = _declared_end(data, offset)
+    if end is None or end > len(data):
         return None
-    return start + int(length)
+    magic, crc, _, length_crc = _FRAME_HEADER.unpack_from(data, offset)
+    records = data[offset + _FRAME_HEADER.size : end]
+    return end if magic == _MAGIC and zlib.crc32(records, length_crc) == crc else None
 
 
 def _is_torn(data: bytes, offset: int) -> bool:
@@ -868,13 +870,10 @@ def _is_torn(data: bytes, offset: int) -> bool:
     """
     if len(data[offset:].rstrip(b"\0")) < _FRAME_HEADER.size:
         return True
-    end = search = offset + _FRAME_HEADER.size
-    magic, _, length, length_crc = _FRAME_HEADER.unpack_from(data, offset)
-    if magic == _MAGIC and zlib.crc32(_FRAME_LENGTH.pack(length)) == length_crc:
-        end += length
-        # Data within the frame may look like a frame: the search begins after it.
-        search = end
-    following = data.find(_MAGIC, search)
+    declared_end = _declared_end(data, offset) if data.startswith(_MAGIC, offset) else None
+    end = declared_end or offset + _FRAME_HEADER.size
+    # Data within the frame may look like a frame: the search begins after it.
+    following = data.find(_MAGIC, end)
     while following >= 0:
         if _frame_end(data, following) is not None:
             return False

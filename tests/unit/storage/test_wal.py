@@ -925,6 +925,23 @@ def test_readers_of_a_corrupt_wal_take_no_value_for_a_frame(tmp_path: Path) -> N
     assert read_past_corruption(tmp_path, 1) == ReadableWal({2: entries[1]}, [error], 0, 2)
 
 
+@pytest.mark.parametrize("fill", [b"\0", b"\xff"])
+@pytest.mark.parametrize("intact_bytes", [0, 4, 8])
+def test_erased_frame_header_is_corruption_and_hides_no_later_frame(
+    tmp_path: Path, fill: bytes, intact_bytes: int
+) -> None:
+    """Erased flash reads as 0xFF, and four such bytes are their own CRC-32."""
+    last = Entry(1, 2, b"kept")
+    write_wal([Entry(1, 1, b"lost")], [last], directory=tmp_path)
+    (path,) = segment_files(tmp_path)
+    with path.open("r+b") as file:
+        file.seek(FIRST_FRAME_BYTES + intact_bytes)
+        file.write(fill * 16)
+    with pytest.raises(CorruptWalError):
+        open_wal(tmp_path)
+    assert read_past_corruption(tmp_path, 1).entries == {2: last}
+
+
 def test_salvage_keeps_committed_entries_of_an_older_term_before_a_missing_segment(
     tmp_path: Path,
 ) -> None:
