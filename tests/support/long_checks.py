@@ -23,10 +23,12 @@ FILTERS: Final = {
 """The variables that can leave out a part of a job. A run with any of them is filtered."""
 _PAGE: Final = "docs/testing.md"
 _RESULTS: Final = "docs/long-checks.json"
-_MAX_NAMED_FILES: Final = 3
 _NO_RUN_CELLS: Final = "**no recorded run** | | |"
 _TABLE: Final = re.compile(r"(<!-- results (\S+) -->).*?(?=<!-- /results -->)", re.DOTALL)
 """A generated table. Its marker selects jobs with comma-separated patterns."""
+_SUMMARY: Final = re.compile(r"(?<=<!-- summary -->).*?(?=<!-- /summary -->)", re.DOTALL)
+_COVERAGE_TOTALS: Final = re.compile(r"^\| total \| (\S+)% .*? (\S+)% .*\| (.+) \|$", re.MULTILINE)
+"""The last row of the table that `python -m tests.mutation sample --record` writes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,18 +107,52 @@ class ResultsPage:
             os.close(lock)
 
     def render(self) -> str:
-        """Returns the page with its tables regenerated, and its prose unchanged."""
+        """Returns the page with its summary and tables regenerated, and its prose unchanged."""
         page = (self.root / _PAGE).read_text()
-        return _TABLE.sub(lambda found: f"{found[1]}\n\n{self._table(found[2])}\n\n", page)
+        tables = _TABLE.sub(lambda found: f"{found[1]}\n\n{self._table(found[2])}\n\n", page)
+        return _SUMMARY.sub(lambda _: f"\n\n{self._summary(page)}\n\n", tables)
+
+    def _runs_by_job(self) -> dict[str, dict[str, list[JobResult]]]:
+        """Returns the current runs of each job's parts."""
+        results = self._load()
+        jobs: dict[str, dict[str, list[JobResult]]] = {}
+        for name in self.descriptions:
+            jobs.setdefault(job_of(name), {})[name] = _current_runs(results.get(name, []))
+        return jobs
+
+    def _summary(self, page: str) -> str:
+        jobs = self._runs_by_job()
+        failed = []
+        incomplete = []
+        dates = []
+        for job, parts in jobs.items():
+            if not all(run.passed for runs in parts.values() for run in runs):
+                failed.append(job)
+            elif not all(map(_has_passed_whole, parts.values())):
+                incomplete.append(job)
+            else:
+                dates.append(min(runs[0].date for runs in parts.values()))
+        status = f"{len(dates)} of {len(jobs)} have passed whole"
+        status += f", the oldest on {min(dates)}." if dates else "."
+        for label, names in ("Failed", failed), ("Incomplete", incomplete):
+            if names:
+                status += f" {label}: {_format_code(names)}."
+        ((lines, branches, killed),) = _COVERAGE_TOTALS.findall(page)
+        return (
+            f"* **Long jobs:** {status}\n"
+            f"* **Coverage:** {lines} % of lines and {branches} % of branches,"
+            " by the quick and medium tests outside the simulator.\n"
+            f"* **Mutation score:** those tests kill {killed} random mutants of the core packages."
+        )
 
     def _table(self, patterns: str) -> str:
-        results = self._load()
+        jobs = self._runs_by_job()
         rows = ["| job | checks | result | build | date | commit |", "| --- " * 6 + "|"]
         for pattern in patterns.split(","):
-            for job in fnmatch.filter(dict.fromkeys(map(job_of, self.descriptions)), pattern):
-                parts = [name for name in self.descriptions if job_of(name) == job]
+            for job in fnmatch.filter(jobs, pattern):
+                parts = jobs[job]
                 checks = "; ".join(dict.fromkeys(self.descriptions[name] for name in parts))
-                cells, details = _summarize({x: _current_runs(results.get(x, [])) for x in parts})
+                cells, details = _summarize(parts)
                 rows += [f"| `{job}` | {checks} | {cells} |", *details]
         return "\n".join(rows)
 
@@ -146,11 +182,13 @@ def _summarize(parts: Mapping[str, list[JobResult]]) -> tuple[str, list[str]]:
     whole = []
     details = []
     for name, runs in parts.items():
-        if runs and runs[0].passed and not (runs[0].filters or runs[0].is_shortened):
+        if _has_passed_whole(runs):
             whole.append(runs[0])
-        elif len(parts) > 1:
-            details.append(f"| | `{name}` | {_format_cells(runs[0]) if runs else _NO_RUN_CELLS} |")
+        elif runs and len(parts) > 1:
+            details.append(f"| | `{name}` | {_format_cells(runs[0])} |")
         details += [f"| | a later run of `{name}` | {_format_cells(run)} |" for run in runs[1:]]
+    if missing := [name for name in parts if not parts[name]]:
+        details.append(f"| | {_format_code(missing)} | {_NO_RUN_CELLS} |")
     if len(parts) == 1:
         return _format_cells(runs[0]), details
     if len(whole) < len(parts):
@@ -158,6 +196,11 @@ def _summarize(parts: Mapping[str, list[JobResult]]) -> tuple[str, list[str]]:
     oldest = min(whole, key=lambda run: run.date)
     builds = ", ".join(sorted({run.build for run in whole}))
     return _format_cells(replace(oldest, build=builds)), details
+
+
+def _has_passed_whole(runs: list[JobResult]) -> bool:
+    """`runs` are one part's current runs, of which the first has the greatest extent."""
+    return bool(runs) and runs[0].passed and not (runs[0].filters or runs[0].is_shortened)
 
 
 def _current_runs(runs: list[JobResult]) -> list[JobResult]:
@@ -177,12 +220,7 @@ def _format_cells(result: JobResult) -> str:
         outcome += ", *shortened*"
     if result.parameters and outcome != "passed":
         outcome += f" ({_format_code(result.parameters)})"
-    commit = result.commit or "unknown"
-    if len(result.modified_files) > _MAX_NAMED_FILES:
-        commit += f", with changes to {len(result.modified_files)} files"
-    elif result.modified_files:
-        commit += f", with changes to {_format_code(result.modified_files)}"
-    return " | ".join((outcome, result.build, result.date, commit))
+    return " | ".join((outcome, result.build, result.date, result.commit or "unknown"))
 
 
 def _format_code(items: list[str]) -> str:

@@ -146,6 +146,22 @@ def test_job_has_passed_only_when_all_its_parts_have(tmp_path: Path) -> None:
     assert "| `a` | x | passed | interpreted |" in page.render()
 
 
+def test_summary_counts_only_jobs_whose_runs_have_all_passed_whole(tmp_path: Path) -> None:
+    page = _new_page(tmp_path, dict.fromkeys(("a", "b/1", "b/2"), ""))
+    totals = "| total | 91.9% of 1,000 | 83.7% of 200 | 11 of 12 |"
+    (tmp_path / "docs/testing.md").write_text(f"<!-- summary --><!-- /summary -->\n{totals}\n")
+    run_jobs({"b/1": _job("true")}, require_all=True, page=page)
+    for settings, program, shown in (
+        ("MINUTES=9", "true", r"0 of 2 have passed whole\. Incomplete: `a`, `b`\."),
+        ("MINUTES=10", "true", r"1 of 2 have passed whole, the oldest on \S+ Incomplete: `b`\."),
+        ("MINUTES=9", "false", r"0 of 2 have passed whole\. Failed: `a`\. Incomplete: `b`\."),
+    ):
+        _run_with(settings, program, page)
+        assert re.search(shown, page.render())
+    assert "91.9 % of lines and 83.7 % of branches" in page.render()
+    assert "kill 11 of 12 random" in page.render()
+
+
 def test_name_of_a_part_selects_its_own_parts() -> None:
     jobs = dict.fromkeys(("a/b/1", "a/b/10", "a/bc"), _job("true"))
     assert list(select_jobs(jobs, ["a/b"])) == ["a/b/1", "a/b/10"]
@@ -170,14 +186,16 @@ def test_job_result_names_the_files_that_differ_from_its_commit() -> None:
     subprocess.run(f"{git} init && touch code && {commit_all}", shell=True, check=True)
     page = _new_page(Path.cwd(), {"a": ""})
     commit = page.current_commit()
-    for command, suffix in (
-        ("true", ""),
-        ("touch new", ", with changes to `new`"),
-        ("rm new", ", with changes to `new`"),
-        (f"echo changed > code && {commit_all}", ", with changes to `code`"),
+    for command, modified in (
+        ("true", []),
+        ("touch new", ["new"]),
+        ("rm new", ["new"]),
+        (f"echo changed > code && {commit_all}", ["code"]),
     ):
         assert run_jobs({"a": _job(command)}, require_all=True, page=page)
-        assert f"| {commit}{suffix} |" in page.render()
+        assert f"| {commit} |" in page.render()
+        (run,) = json.loads(Path("docs/long-checks.json").read_text())["a"]
+        assert run["modified_files"] == modified
 
 
 def test_macos_emulation_leaves_the_standard_library_working() -> None:
