@@ -44,7 +44,17 @@ _HIGHLIGHTS: Final = {
     "memory-idle": "Memory of an empty member",
     "memory-1m": "Memory of a member with 1,000,000 keys",
 }
-"""The rows of the README and the chart, with titles that need no context."""
+"""The rows of the chart, with titles that need no context."""
+_README_ROWS: Final = {
+    "everyday-mix-200-cpu": "Kubernetes' mix of requests at 200/s: CPU time per request",
+    "everyday-mix-200-p50": "Kubernetes' mix at 200/s: median latency",
+    "everyday-get-200-p50": "Linearizable gets at 200/s: median latency",
+    "everyday-keep-alive-300-p50": "Lease keep-alives at 300/s: median latency",
+    "everyday-mix-saturated-rate": "Kubernetes' mix, saturated",
+    "everyday-update-saturated-rate": "Updates with three watchers, saturated",
+    "everyday-get-saturated-rate": "Linearizable gets, saturated",
+}
+"""They are all in one section, and so from one run."""
 _NOT_IN_OPERATION: Final = ("ctl-put", "start-empty")
 """The rows that do not measure a serving member."""
 _NOISE_RATIO: Final = 0.9
@@ -56,12 +66,20 @@ def _deficits(rows: Mapping[str, RecordedRow]) -> dict[str, float]:
     return {name: ratio for ratio, name in ratios if ratio < 1}
 
 
+def _worst_in_operation(rows: Mapping[str, RecordedRow]) -> str | None:
+    return next((name for name in _deficits(rows) if name not in _NOT_IN_OPERATION), None)
+
+
 def _highlights(rows: Mapping[str, RecordedRow]) -> list[RecordedRow]:
     """Returns the fixed selection, and rusd's worst row in operation. No row appears twice."""
     titles = dict(_HIGHLIGHTS)
-    if worst := next((name for name in _deficits(rows) if name not in _NOT_IN_OPERATION), None):
+    if worst := _worst_in_operation(rows):
         title = titles.get(worst, rows[worst].row.title)
         titles[worst] = f"{title} (rusd's worst workload in operation)"
+    return _retitled(rows, titles)
+
+
+def _retitled(rows: Mapping[str, RecordedRow], titles: Mapping[str, str]) -> list[RecordedRow]:
     return [
         RecordedRow(replace(rows[name].row, title=title), rows[name].run)
         for name, title in titles.items()
@@ -69,14 +87,22 @@ def _highlights(rows: Mapping[str, RecordedRow]) -> list[RecordedRow]:
     ]
 
 
-def _deficit_count(rows: Mapping[str, RecordedRow], shapes: ShapesRun, docs_path: str) -> str:
+def _deficit_count(rows: Mapping[str, RecordedRow]) -> str:
     compared = sum(each.ratio is not None for each in rows.values())
     text = f"etcd is ahead in {len(_deficits(rows))} of the {compared} workloads compared."
     if failed := sum(name in each.run.figures.rusd_failures for name, each in rows.items()):
         text += f" **rusd failed {failed} of the workloads.**"
+    if worst := _worst_in_operation(rows):
+        etcd, rusd, _ = rows[worst].cells()
+        title = rows[worst].row.title
+        text += f' The worst for a serving member is "{title}", at {rusd} against etcd\'s {etcd}.'
+    return text
+
+
+def _shapes_summary(shapes: ShapesRun) -> str:
     return (
-        f"{text} etcd also needs less CPU time in {shapes.above_etcd:,} of {shapes.compared:,} "
-        f"measurements of [request shapes]({docs_path}request-costs.md), by a factor of up to "
+        f"etcd also needs less CPU time in {shapes.above_etcd:,} of {shapes.compared:,} "
+        f"measurements of [request shapes](request-costs.md), by a factor of up to "
         f"{shapes.worst_ratio:.1f} (measured {shapes.origin})."
     )
 
@@ -155,14 +181,13 @@ def write_documentation(root: Path) -> None:
     sizing = runs.pop("sizing", None)
     shapes = ShapesRun.load(root / "docs/request-costs.json")
     rows = {row.name: RecordedRow(row, run) for name, run in runs.items() for row in SECTIONS[name]}
-    highlights = _highlights(rows)
     parts = {
         name: comparison_table([rows[row.name] for row in table if row.name in rows])
         for name, table in _TABLES.items()
     }
     parts |= {
-        "highlights": f"{comparison_table(highlights)}\n\n{_deficit_count(rows, shapes, 'docs/')}",
-        "deficits": f"{_deficit_count(rows, shapes, '')}\n\n{_deficit_table(rows)}",
+        "readme": f"{comparison_table(_retitled(rows, _README_ROWS))}\n\n{_deficit_count(rows)}",
+        "deficits": f"{_deficit_count(rows)} {_shapes_summary(shapes)}\n\n{_deficit_table(rows)}",
         "break-even": _break_even_table(runs.get("fleet")),
         "machine": _machine_table(runs.values()),
         "shapes": shapes.report(),
@@ -172,7 +197,7 @@ def write_documentation(root: Path) -> None:
         parts["everyday"] += f"\n\nThe members ran on {dict(everyday.machine)['Python']}."
     for page in _PAGES:
         _fill_markers(root / page, parts)
-    (root / "docs/pictures/benchmarks.svg").write_text(render_chart(highlights))
+    (root / "docs/pictures/benchmarks.svg").write_text(render_chart(_highlights(rows)))
 
 
 if __name__ == "__main__":

@@ -152,29 +152,30 @@ def test_readme_shows_the_worst_row_in_operation_once(worst: str, checkout: Path
     shapes_run = ShapesRun.from_costs("2030-01-03", MACHINE, [30_000], costs)
     shapes_run.save(checkout / "docs/request-costs.json")
     readme = _render(checkout, runs, "README.md")
-    (line,) = (each for each in readme.splitlines() if "| 70.0 s |" in each)
+    (line,) = (each for each in readme.splitlines() if "70.0 s" in each)
     assert "worst" in line
     assert "etcd is ahead in 2 of" in readme
-    assert "in 2 of 3 measurements" in readme
-    assert "2030-01-03 at commit abc, in a **partial run** without 30,000 keys" in readme
+    assert "<sup>" not in readme, "each section has its own origin, and the table must have one"
+    page = (checkout / "docs/benchmarks.md").read_text()
+    assert "in 2 of 3 measurements" in page
+    assert "2030-01-03 at commit abc, in a **partial run** without 30,000 keys" in page
 
 
 def test_readme_labels_rows_from_other_runs_and_from_partial_ones(checkout: Path) -> None:
     runs = _tied_runs()
-    runs["members"].updates["failover"] = "Measured at commit def"
-    runs["replicas"].figures.is_interrupted = True
-    runs["production"].figures.failures["rtt2-put"] = {"rusd": ["exited"]}
+    run = runs["everyday"]
+    run.updates["everyday-keep-alive-300-p50"] = "Measured at commit def"
+    run.figures.is_interrupted = True
+    run.figures.failures["everyday-get-200-p50"] = {"rusd": ["exited"]}
     readme = _render(checkout, runs, "README.md")
-    block = readme.partition("<!-- bench highlights -->")[2].partition("<!-- /bench -->")[0]
+    block = readme.partition("<!-- bench readme -->")[2].partition("<!-- /bench -->")[0]
     footnotes = dict(re.findall(r"^(\d+)\. (.*)", block, re.MULTILINE))
     notes = {
         first_word: " ".join(footnotes[number] for number in numbers.split(","))
         for first_word, numbers in re.findall(r"^\| (\w+).*<sup>\[(.*)\]", block, re.MULTILINE)
     }
-    assert notes["Failover"] == "Measured at commit def, in a later run."
-    assert "etcd 3.5.0" in notes["Watch"]
-    assert "interrupted" in notes["Watch"]
-    assert "Kubernetes' mix at 200/s, three members |" in block
+    assert notes["Updates"] == "The run was interrupted, so rounds may be missing."
+    assert notes["Lease"] == f"{notes['Updates']} Measured at commit def, in a later run."
     assert "7.00 ms, but **failed** in a round" in block
     assert "rusd failed 1 of the workloads" in block
 
