@@ -225,6 +225,8 @@ class WatchWorkload:
         )
 
         def open_stream() -> None:
+            if receiver is not self._receiver:
+                return  # the member was paused, and this client has connected again
             self._stream = member.stream("/etcdserverpb.Watch/Watch", receiver)
             self._stream.message(WatchRequest(create_request=request).SerializeToString())
             self._stream.message(_PROGRESS_REQUEST)

@@ -1087,11 +1087,12 @@ class SimulatedCluster(ClusterTestbed):
         require(
             world.run_until(self._have_same_prefix_quotas, 30), "the quotas differ or are uncounted"
         )
-        hashes = {
-            final_result(hash_history(each.member.storage.keyspace, 0))
-            for each in members
-            if each.member
-        }
+        keyspaces = [each.member.storage.keyspace for each in members if each.member]
+        require(
+            all(x.physically_compacted_revision == x.compacted_revision for x in keyspaces),
+            "a physical compaction does not finish",
+        )
+        hashes = {final_result(hash_history(each, 0)) for each in keyspaces}
         require(len(hashes) == 1, "the members' data differ:", hashes)
         if self.audit_log is not None:
             self.count("audited puts", self.audit_log.check(self.history))
