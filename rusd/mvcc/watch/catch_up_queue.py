@@ -51,6 +51,11 @@ class CatchUpQueue(Generic[S, W]):
         for revision in self._watchers.get(stream, ()):
             self._make_due(stream, revision)
 
+    def awaits_writable(self, stream: S) -> bool:
+        """Returns whether a stream has watchers that only `on_writable` makes due again."""
+        revisions = self._watchers.get(stream, ())
+        return any(stream not in self._due.get(revision, ()) for revision in revisions)
+
     def take(self, max_count: int) -> list[W]:
         """Removes and returns the next watchers, which have one stream and one revision. There are
         none if that stream is congested or closed. Call `charge` afterwards.

@@ -235,7 +235,8 @@ class WatchHub:
             return True
         slow_before = self._now() - _DRAIN_TIMEOUT_S
         for sink, watchers in self._unsynced.items():
-            is_congested = sink.congested
+            # Between its water marks, a stream is neither congested nor reported as writable.
+            is_congested = sink.congested or self._catch_up_queue.awaits_writable(sink)
             for watcher in watchers:
                 since = watcher.unsynced_at
                 is_up_to_date = since is not None and (since > slow_before or not is_congested)

@@ -857,6 +857,22 @@ async def test_slow_watcher_does_not_hold_back_a_compaction(
         assert bool(sink.compacted_at) != is_cached
 
 
+async def test_watcher_that_stops_reading_between_the_water_marks_does_not_block_compaction(
+    tmp_path: Path,
+) -> None:
+    """Its stream is no longer congested, but never reports that it is writable."""
+    with closing(open_harness(tmp_path)) as harness:
+        sink = RecordingSink()
+        sink.capacity = 0
+        site = CompactingHub(harness, sink)
+        site.write_and_compact(*BULK_DELETES)
+        await until(lambda: site.hub.unsynced_count and not site.hub._is_catching_up, "it waits")
+        sink.capacity = 100
+        assert site.hub.needs_events_up_to(34)
+        site.clock.now += watch._DRAIN_TIMEOUT_S
+        await until(site.is_compacted, "the compaction")
+
+
 async def test_snapshot_in_the_middle_of_an_entry_skips_no_event(tmp_path: Path) -> None:
     with closing(open_harness(tmp_path)) as harness:
         sink = RecordingSink()
@@ -1099,8 +1115,8 @@ async def test_compaction_waits_only_for_the_revisions_that_up_to_date_watchers_
         clock.now += 60
         assert needed() == []
         sink.capacity = 100
-        assert needed() == [3]
         hub.on_writable(sink)
+        assert needed() == [3]
         await run_iterations()
         assert needed() == []
         assert [each.first_revision for each in cached_batches(hub)] == [3, 3], "none is loaded"
