@@ -75,6 +75,8 @@ _Counting: TypeAlias = Generator[int, None, KnownCount]
 """Yields the cost of each step, where a live key costs 1."""
 _DELETED_KEY_COST: Final = 4
 _EVENT_COST: Final = 12
+_EVENT_BYTES_PER_COST: Final = 256
+"""Reading this many bytes of an event takes about as long as counting a live key."""
 _GET_KEY: Final = itemgetter(0)
 
 
@@ -235,21 +237,47 @@ def _count_by_versions(
 def _count_by_later_events(
     keyspace: Keyspace, start: bytes, end: bytes | None, revision: int
 ) -> _Counting:
-    keyspace.check_revision(revision)
+    """Keeps no iterator between its steps. One holds a block of each level-0 file, and so can hold
+    a hundred large values.
+    """
     count = keyspace.state.count(start, end)
     first_key = next(iter(keyspace.live_keys(start, end)), None)
     # Stop at the keyspace's revision: a bulk delete may have staged events beyond it.
-    first = REVISION_STRUCT.pack(revision + 1, 0)
+    position = REVISION_STRUCT.pack(revision + 1, 0)
     last = REVISION_STRUCT.pack(keyspace.revision + 1, 0)
-    for _, value in tombstone_blocks.scan_events(keyspace.backend.events, first, last):
-        is_delete = value[REVISION_BYTES] == DELETE_EVENT_TAG
-        if is_delete != value.startswith(NO_REVISION):  # else no key appeared or disappeared
-            key = event_key(value[REVISION_BYTES:])
+    max_cost = 4 * _EVENT_COST
+    while True:
+        keyspace.check_revision(revision)
+        changes, position, cost = _creations_and_deletes(keyspace, position, last, max_cost)
+        for key, is_delete in changes:
             if start <= key and (end is None or key < end):
                 count += 1 if is_delete else -1
                 first_key = key if first_key is None or key < first_key else first_key
-        yield _EVENT_COST
-    return KnownCount(start, count, first_key or start)
+        if position == last:
+            return KnownCount(start, count, first_key or start)
+        max_cost += cost  # the steps grow, because each begins with a seek
+        yield cost
+
+
+def _creations_and_deletes(
+    keyspace: Keyspace, first: bytes, last: bytes, max_cost: int
+) -> tuple[list[tuple[bytes, bool]], bytes, int]:
+    """Reads the events in [first, last) until they exceed `max_cost` or a time slice. Returns each
+    key that appeared or disappeared with whether it was deleted, the next row, and the cost.
+    """
+    changes: list[tuple[bytes, bool]] = []
+    cost = 0
+    time_slice = TimeSlice(keyspace.now)
+    for row, value in tombstone_blocks.scan_events(keyspace.backend.events, first, last):
+        if not cost:
+            time_slice.restart()  # or a slow seek would be repeated for every event
+        is_delete = value[REVISION_BYTES] == DELETE_EVENT_TAG
+        if is_delete != value.startswith(NO_REVISION):
+            changes.append((event_key(value[REVISION_BYTES:]), is_delete))
+        cost += _EVENT_COST + len(value) // _EVENT_BYTES_PER_COST
+        if cost > max_cost or time_slice.is_over():
+            return changes, row + b"\0", cost
+    return changes, last, cost
 
 
 def versions_at(

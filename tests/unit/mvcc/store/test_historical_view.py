@@ -18,7 +18,7 @@ from rusd.mvcc.store.read_view import keys_only_kv, without_value
 from rusd.pb.kv_pb2 import Event, KeyValue
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest
 from rusd.runtime.steps import run_to_completion
-from tests.support.mvcc.keyspace_harness import KeyspaceHarness, fresh_directory
+from tests.support.mvcc.keyspace_harness import KeyspaceHarness, final_result, fresh_directory
 from tests.support.mvcc.model import KeyspaceModel
 from tests.support.mvcc.modelled_store import KEYS, ModelledStore, encoded, numbered, packed
 from tests.support.mvcc.slow_disk import TickingClock
@@ -127,6 +127,44 @@ def test_count_by_later_events_matches_model(store: ModelledStore) -> None:
         for start, end in (b"", None), (low, high):
             check_view(store.keyspace, start, end, revision, store.kvs(start, end, revision), 0)
         store.keyspace.discard_staged_deletes()
+
+
+@pytest.mark.parametrize("tick_s", [0.0, 1.0])
+def test_count_by_later_events_resumes_across_writes_and_compactions(
+    store: ModelledStore, tick_s: float
+) -> None:
+    rng = Random(2)
+    store.keyspace.now = TickingClock(tick_s)
+    for _ in range(10):
+        revision = store.model.revision
+        store.put(*KEYS)
+        store.delete(*sorted(KEYS), in_bulk=True)
+        store.change_randomly(rng, times=5)
+        counting = historical_view._count_by_later_events(store.keyspace, b"", None, revision)
+        next(counting)
+        store.change_randomly(rng, times=5)
+        store.compact(revision)
+        store.harness.compact_physically()
+        assert final_result(counting).key_count == len(store.model.states[revision])
+    counting = historical_view._count_by_later_events(store.keyspace, b"", None, revision)
+    next(counting)
+    store.compact(revision + 1)
+    with pytest.raises(CompactedError):
+        next(counting)
+
+
+def test_paused_count_holds_no_later_value(store: ModelledStore) -> None:
+    """An iterator would hold one for each file."""
+    store.put(b"a")
+    for _ in range(5):
+        store.put(b"z", size=1 << 20)
+        store.harness.engine.flush()
+    store.keyspace.now = TickingClock(1.0)
+    pinned = [
+        store.backend.events.property_int_value("rocksdb.block-cache-pinned-usage") or 0
+        for _ in open_historical_view(store.keyspace, b"a", b"b", 2)
+    ]
+    assert max(pinned) < 1 << 20
 
 
 @pytest.mark.usefixtures("small_steps")
