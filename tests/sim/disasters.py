@@ -186,8 +186,11 @@ class DisasterRun(ClusterTestbed):
                 self.start(name)
             self.run_with_writes(_SETTLE_S, self.is_healthy)
             self.world.run(self.world.now + 1)
-            is_settled = self.world.run_until(self._is_settled, 30)
-            require(is_settled, "a member neither serves nor says why:", self.describe())
+            if not self._is_settled():
+                is_settled = self.world.run_until(self._is_settled, 30)
+                require(is_settled, "a member neither serves nor says why:", self.describe())
+                # A member that has only now got its data compares histories at its next poll.
+                self.world.run(self.world.now + 1)
             self.checker.check_settled(list(self.members.values()))
             if self.is_healthy():
                 self.counts["whole"] += 1
