@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from google.protobuf.message import DecodeError
 
@@ -92,15 +92,21 @@ class ErrorCollector(Logger):
         self.lines.append(f"{level} {filename}:{line_number} {msg}{details}")
 
 
-class _DisconnectedPeers(PeerTransport):
+class _DisconnectedPeers:
     """A peer transport that never connects. Added members exist only in the log."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        self._transport = PeerTransport(*arguments, **options)  # compiled, it has no subclasses
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._transport, name)
 
     def update_members(self, *_: object) -> None:
         pass
 
 
 _ENVIRONMENT: Final = Environment(
-    create_peer_transport=_DisconnectedPeers,
+    create_peer_transport=cast("type[PeerTransport]", _DisconnectedPeers),
     wal_limits=WalLimits(segment_bytes=4 << 20),
     keyspace_limits=limits_with_rules(
         max_small_request_keys=6, staged_keys_per_step=4, max_block_keys=3
@@ -113,18 +119,27 @@ class _MidEntryCheckpointer:
     """Saves the backend as a crash in the middle of applying an entry would leave it.
 
     It takes a checkpoint at the first mid-entry flush, then at the second, the fourth and so on.
+    It stands in for the keyspace's lessor, which `Keyspace.write` commits on both builds.
     """
 
     def __init__(self, member: RunningMember, directory: Path) -> None:
         self._member = member
         self._keyspace = member.keyspace
         self._directory = directory
-        self._original_write = member.keyspace.write
         self._flush_count = 0
-        vars(member.keyspace)["write"] = self._write_and_checkpoint
+        member.keyspace.leases = self
 
-    def _write_and_checkpoint(self) -> None:
-        self._original_write()
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._member.lessor, name)
+
+    def __contains__(self, lease: int) -> bool:
+        return lease in self._member.lessor
+
+    def __len__(self) -> int:
+        return len(self._member.lessor)
+
+    def commit(self) -> None:
+        self._member.lessor.commit()
         if not self._keyspace.consistent_index.requests:
             return
         self._flush_count += 1

@@ -53,6 +53,7 @@ def _count_set_fields(message: Message, seen: Counter[str]) -> None:
                 _count_set_fields(inner, seen)
 
 
+@pytest.mark.interpreted
 def test_fuzzer_detects_and_shrinks_exception_during_apply(monkeypatch: pytest.MonkeyPatch) -> None:
     original_delete_range = txn.delete_range
 
@@ -75,6 +76,7 @@ def test_fuzzer_detects_and_shrinks_exception_during_apply(monkeypatch: pytest.M
     assert request.prev_kv
 
 
+@pytest.mark.interpreted
 def test_fuzzer_detects_nondeterministic_apply(monkeypatch: pytest.MonkeyPatch) -> None:
     original_grant = Lessor.grant
     numbers = count()
