@@ -394,10 +394,11 @@ _CONFIRMED: Final = "rusd confirms each batch of renewals with a quorum, and etc
 _LOW_RATE: Final = "At this rate little is batched, and the code runs with cold CPU caches."
 DEFICIT_CAUSES: Final = {
     **{f"everyday-keep-alive-300-{each}": _CONFIRMED for each in ("cpu", "p50", "p99")},
-    "everyday-mix-200-p50": _LOW_RATE,
-    "everyday-update-200-p99": "Unknown. In each round it is the sixth slowest of 600 requests.",
+    **{f"everyday-{kind}-200-p50": _LOW_RATE for kind in ("mix", "update", "event")},
+    "everyday-event-200-cpu": _LOW_RATE,
+    "everyday-event-200-p99": "Unknown. In each round it is the sixth slowest of 600 requests.",
     **{
-        f"everyday-{kind}-1000-{figure}": "Unknown. The members alone use 1.4 of the two cores."
+        f"everyday-{kind}-1000-{figure}": "Unknown. The members alone use over one core of two."
         for kind in ("mix", "update")
         for figure in ("p50", "p99")
     },
