@@ -75,8 +75,8 @@ _Counting: TypeAlias = Generator[int, None, KnownCount]
 """Yields the cost of each step, where a live key costs 1."""
 _DELETED_KEY_COST: Final = 4
 _EVENT_COST: Final = 12
-_EVENT_BYTES_PER_COST: Final = 256
-"""Reading this many bytes of an event takes about as long as counting a live key."""
+_EVENT_BYTES_PER_COST: Final = 16 << 10
+"""Large events cost more, because few fit in a step, and its seek reads one from each file."""
 _GET_KEY: Final = itemgetter(0)
 
 
