@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Iterator
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -9,7 +10,7 @@ from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.kv_pb2 import Event, KeyValue
 from tests.support.cluster.chaos.history import ChaosHistory, LockHold, lock_problems
 from tests.support.cluster.chaos.resources import levels_off
-from tests.support.cluster.chaos.run import CheckList
+from tests.support.cluster.chaos.run import ChaosRun, CheckList
 
 _KEY = b"/registry/a"
 _OLD = KeyValue(key=_KEY, value=b"old", mod_revision=2)
@@ -116,3 +117,17 @@ def test_check_list_reports_every_failed_check() -> None:
     checks.check("b", lambda: None)
     checks.check("c", lambda: ["wrong"])
     assert checks.failures == ["a: TimeoutError: late", "a: found", "c: wrong"]
+
+
+@pytest.mark.parametrize(
+    ("leader_term", "silent", "passes"),
+    [(2, {100, 101}, True), (2, {101, 102}, False), (2, {99}, False), (0, {101}, False)],
+)
+def test_availability_check_allows_only_the_election_timeout_after_a_lost_leader(
+    leader_term: int, silent: set[int], passes: bool
+) -> None:
+    seconds = list(range(600))
+    run = ChaosRun(Mock(hosts={}), 1, 10, (), Mock(seconds_with_writes={*seconds} - silent))
+    with patch("time.monotonic", return_value=100.5):
+        run._availability.expect_failover(Mock(leader_term=lambda: leader_term))
+    assert any(run._availability_problems(seconds)) != passes

@@ -12,7 +12,8 @@ restarted with the same command, as by systemd.
 
 The test passes if writes were acknowledged in 99.9 % of the seconds in which a quorum of machines
 was available (`AvailabilityTracker`), no acknowledged write was lost, no lease expired early, and
-the cluster finishes with three voters and no alarm.
+the cluster finishes with three voters and no alarm. The election timeout after a leader hangs or is
+cut off does not count. The failover from a killed leader does.
 
 `--all-features` adds a read replica, a standby, authentication, an archive, quotas, the audit log,
 link faults, a rolling upgrade and a CA rotation, and ends with a restore and a promotion. It also

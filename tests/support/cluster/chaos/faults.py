@@ -36,6 +36,8 @@ RESTARTING_FAULTS = (
 """The faults that may end a member's process."""
 SHORT_CERT_VALIDITY_S = 5.0
 """The validity of a certificate that is meant to expire."""
+_MAX_FAILOVER_S = 2.0
+"""The longest randomized election timeout, by default."""
 
 
 class ProcessSupervisor:
@@ -84,6 +86,17 @@ class AvailabilityTracker:
         self._voters = voters
         self._return_timeout_s = return_timeout_s
         self._outages: list[MachineOutage] = []
+        self.failover_seconds: set[int] = set()
+        """The seconds that followers may spend waiting for their election timeouts."""
+
+    def expect_failover(self, member: Member) -> None:
+        """Records that a member stops responding now, with its connections open.
+
+        If it is the leader, Raft cannot commit until an election timeout has passed.
+        """
+        if member.leader_term():
+            now = time.monotonic()
+            self.failover_seconds.update(range(int(now), int(now + _MAX_FAILOVER_S)))
 
     @contextmanager
     def outage(self, member: Member) -> Iterator[None]:
@@ -165,6 +178,7 @@ class ChaosFaults:
     def freeze(self, member: Member) -> None:
         """Pauses the member's process for up to 10 s."""
         with suppress(RuntimeError), self._availability.outage(member):  # it may have just exited
+            self._availability.expect_failover(member)
             member.pause()
             time.sleep(self._random.uniform(0.1, 10))  # duration of the fault
             member.resume()
@@ -177,6 +191,7 @@ class ChaosFaults:
         """Stalls the disk for up to 10 s, which blocks all reads and writes."""
         with self._availability.outage(member):
             seconds = self._random.uniform(1, 10)
+            self._availability.expect_failover(member)
             self._delay_fsyncs(member, seconds, 0.1)
 
     def fill_disk(self, member: Member) -> None:
@@ -219,6 +234,7 @@ class ChaosFaults:
         assert network is not None
         host = self._machines.hosts[member]
         with self._availability.outage(member):
+            self._availability.expect_failover(member)
             network.partition(host, self._machines.peer_hosts(member))
             time.sleep(self._random.uniform(1, 15))  # duration of the fault
             network.heal()

@@ -170,8 +170,11 @@ class ChaosRun(CheckList):
 
     def _availability_problems(self, seconds: list[int]) -> Iterator[str]:
         """Checks the seconds in which a quorum of machines was available."""
-        if self._percent_with_writes(seconds) < MIN_AVAILABILITY_PERCENT:
-            yield f"writes in less than {MIN_AVAILABILITY_PERCENT} % of the seconds with a quorum"
+        required = [each for each in seconds if each not in self._availability.failover_seconds]
+        if self._percent_with_writes(required) < MIN_AVAILABILITY_PERCENT:
+            silent = sorted(set(required) - self._load.seconds_with_writes)
+            times = ", ".join(f"{second - self._started_at:.1f}" for second in silent)
+            yield f"no write, despite a quorum and no failover, in the seconds starting at {times}"
 
     def _check_final_state(self) -> None:
         self.check("no client lost a write or a lease", lambda: self._load.violations)
