@@ -1,16 +1,19 @@
 """What metrics, `rusd doctor`, key history and the archive show of a standby and its source."""
 
 import json
+import time
 from collections.abc import Sequence
 from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+import grpc
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from rusd.pb import rpc_pb2 as rpc
+from rusd.pb.insight_pb2 import HistoryPoint, RevisionAtResponse
 from rusd.runtime.replicated_rules import FENCE_PREFIX
 from tests.conftest import StartMember
 from tests.integration.cluster.test_doctor import doctor, wait_for_verdicts
@@ -132,6 +135,15 @@ def _history(member: Member, key: str) -> list[dict[str, Any]]:
     return revisions
 
 
+def _knows_write_times(member: Member) -> bool:
+    """A member knows none until it has confirmed that it is current, a second after seeding."""
+    try:
+        call_member(member, HistoryPoint(time=int(time.time())), RevisionAtResponse)
+    except grpc.RpcError:
+        return False
+    return True
+
+
 @pytest.mark.soak
 def test_history_and_archive_of_a_standby_span_a_reseeding_and_a_forced_promotion(
     start_member: StartMember, etcd_command: Sequence[str], tmp_path: Path
@@ -150,6 +162,7 @@ def test_history_and_archive_of_a_standby_span_a_reseeding_and_a_forced_promotio
         wait_for(lambda: standby.log.count("has a new base") >= count, _TIMEOUT_S, "a base backup")
 
     def write_and_archive(primary: Member, value: bytes) -> int:
+        wait_for(partial(_knows_write_times, standby), _TIMEOUT_S, "the standby to be current")
         revision = put(primary, b"k", value)
         points[revision] = list(call_member(primary, _ALL, rpc.RangeResponse).kvs)
 
