@@ -30,7 +30,7 @@ serve_alone() {  # SERVERS COMMAND...: kills the earlier servers, and starts the
     wait || true
     # The shell waits for only its own children; their children may still hold the ports.
     for _ in $(seq 600); do
-        (exec 3<> /dev/tcp/127.0.0.1/2379) 2>/dev/null || break
+        [ -n "$(ss --no-header --tcp --listening)" ] || break
         sleep 0.1
     done
     rm -f servers.log cluster.etcd/*.log
