@@ -115,7 +115,8 @@ def check_compose_guide(engine: DockerEngine, directory: Path) -> None:
         expected = set(written)
         for number in numbers:
             read = ("exec", "-T", f"rusd{number}", "etcdctl", "get", "--prefix", "written/")
-            assert expected <= set(_retry_until("written/", partial(compose, *read)).split())
+            missing = expected - set(_retry_until("written/", partial(compose, *read)).split())
+            assert not missing, f"after {step}, rusd{number} lacks {sorted(missing)}"
         listed = re.findall(r"(\d):2380, .*, (\w+)", engine.run("etcdctl", "member", "list"))
         assert sorted(listed) == [(str(number), "false") for number in numbers]
         print(f"the Compose guide: {step}, with {len(expected)} writes", flush=True)
@@ -381,12 +382,14 @@ def _leader(engine: DockerEngine) -> str:
 
 
 def _retry_until(expected: str, output: Callable[[], str]) -> str:
-    """Retries a command until its output contains `expected`, and returns the output."""
+    """Retries a command until it succeeds and prints `expected`, and returns the output."""
     deadline = time.monotonic() + _TIMEOUT_S
     while True:
-        text = _output(output)
-        if expected in text:
-            return text
+        try:
+            if expected in (text := output()):
+                return text
+        except RuntimeError as error:  # quotes the command, which may contain `expected`
+            text = str(error)
         if time.monotonic() > deadline:
             raise TimeoutError(f"no {expected!r} after {_TIMEOUT_S:.0f} s: {text}")
         time.sleep(0.1)
