@@ -360,7 +360,11 @@ class ClusterScripts(SimulatedCluster):
         self.compact_at(member, revision + 3)
         self.wait_for(lambda: storage.keyspace.compacted_revision > 0, "it is compacted")
         self.expect(storage.watchers.synced_revision == revision, "the second delete is queued")
-        self.wait_for(lambda: storage.watchers.synced_revision == revision + 3, "it is delivered")
+        self.wait_for(
+            lambda: storage.watchers.synced_revision == revision + 3,
+            "it is delivered",
+            timeout_s=60.0,  # some seeds need a thousand of these slow loop iterations
+        )
 
     @script("keep-expiries-of-an-earlier-leader")
     def failover_with_queued_lease_expiry(self) -> None:
