@@ -97,6 +97,9 @@ _WITH_ETCD: Final = 'PATH="$(tests/fetch-etcd):$PATH"'
 _CHAOS: Final = "GRPC_VERBOSITY=ERROR python -m tests.support.cluster.chaos"
 """Without the variable, grpcio logs each rejected certificate."""
 _KILL_TESTS: Final = "tests/integration/cluster/test_kill.py"
+_SOAK_TEST_DIRECTORIES: Final = (
+    "tests/compat", "tests/integration/cluster", "tests/integration/standby", "tests/sim",
+)  # fmt: skip
 _KUBERNETES_NODE: Final = (
     "kubeadm", "kubelet", "kubectl", "coredns", "containerd", "/usr/lib/cni", "conntrack",
     "iptables", "debootstrap", "go",
@@ -223,9 +226,8 @@ SOAK: Final = {
             checks="the tests marked `soak`, including the commands in the documentation",
         )
         for part, paths in (
-            ("cluster", "tests/integration/cluster"),
-            ("standby", "tests/integration/standby"),
-            ("others", "--ignore=tests/integration/cluster --ignore=tests/integration/standby"),
+            *((Path(each).name, each) for each in _SOAK_TEST_DIRECTORIES),
+            ("others", " ".join(f"--ignore={each}" for each in _SOAK_TEST_DIRECTORIES)),
         )
     },
     "mutations/guards": Job(
