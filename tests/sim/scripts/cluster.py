@@ -166,11 +166,13 @@ class ClusterScripts(SimulatedCluster):
     def read_responses_reach_restarted_follower(self) -> None:
         leader, follower, _ = self._roles()
         replies: list[Message] = []
-        for _round in range(5):
+        for _round in range(10):
             replies += self._read_and_withhold(follower, MessageKind.READ_INDEX_REPLY)
         self.crash(follower.name)
         self.start(follower.name)
         self.wait_for(lambda: follower.is_serving, "the follower restarts")
+        for _round in range(5):  # either start may have used more contexts for its own reads
+            self._call(follower, RangeRequest(key=KEYS[0]))
         self._drop_inbound(follower, inf)
         self._put(leader)
         self._read_without_response(follower, replies)
