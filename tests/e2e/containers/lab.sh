@@ -11,6 +11,7 @@
 # a provisioner of volumes. From Debian it needs containerd, containernetworking-plugins, conntrack, debootstrap,
 # iproute2 and iptables. Only one lab can run on a machine, because kubelets share the control group "kubepods".
 # The kubelet evicts pods unless 15 % of the file system is free.
+# The check of the host's kernel settings fails if another test adds or removes a network device meanwhile.
 set -Eeuo pipefail
 
 step() { printf '%3d s: %s\n' $SECONDS "$*"; }
