@@ -641,8 +641,10 @@ class Keyspace:
         state.consistent_index = ConsistentIndex(term, index)
 
     def clear_journal(self) -> None:
-        """Deletes all records of the backup journal, with the next `write`."""
+        """Deletes the backup journal's records with the next `write`, and restarts its checksum."""
         delete_journal(self.state.pending.batch)
+        if self.journal is not None:
+            self.journal = Journal(None, self.limits)
 
     def set_durable_log_position(self, position: DurableLogPosition | None) -> None:
         """Records the last log entry that is fsynced to this member's WAL, before the member

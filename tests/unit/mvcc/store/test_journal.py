@@ -120,3 +120,17 @@ def test_journal_drops_one_step_of_old_entries_at_a_time(store: ModelledStore) -
         keyspace.write()
         marks = read_journal(store.backend.state, 0, index)
         assert [mark.entry for mark in marks] == list(range(oldest, index + 1))
+
+
+def test_cleared_journal_restarts_its_checksum(store: ModelledStore) -> None:
+    """A member that restarts within the entry has no mark to continue from, and must agree."""
+    keyspace = store.keyspace
+    keyspace.journal = Journal(None, keyspace.limits)
+    marks = []
+    for index in (1, 2):
+        keyspace.clear_journal()
+        keyspace.end_entry(1, index, b"entry")
+        keyspace.write()
+        marks.append(mark_at(keyspace.backend.state, index))
+    assert marks[0] is not None
+    assert marks[1] == marks[0]._replace(entry=2)
