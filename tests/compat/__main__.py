@@ -17,7 +17,7 @@ from pathlib import Path
 import grpc
 
 from tests.support.compat.side_by_side import (
-    NO_FSYNC_FLAGS,
+    REFERENCE_FLAGS,
     RUN_KINDS,
     RunFailedError,
     find_difference,
@@ -48,7 +48,7 @@ def main() -> int:
         flags = kind.flags(directory)
         return (
             stack.enter_context(
-                running_member(etcd, directory / "reference", NO_FSYNC_FLAGS + flags)
+                running_member(etcd, directory / "reference", REFERENCE_FLAGS + flags)
             ).channel(),
             stack.enter_context(running_member(subject, directory / "subject", flags)).channel(),
         )

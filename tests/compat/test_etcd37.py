@@ -12,7 +12,7 @@ from rusd.pb import rpc_pb2 as rpc
 from tests.conftest import StartMember
 from tests.support.compat.etcd37 import Etcd37Client
 from tests.support.compat.pair import assert_same
-from tests.support.compat.side_by_side import NO_FSYNC_FLAGS, RUN_KINDS, run_seed
+from tests.support.compat.side_by_side import REFERENCE_FLAGS, RUN_KINDS, run_seed
 
 pytestmark = pytest.mark.timeout(900)  # the first run may have to build etcd
 
@@ -26,7 +26,7 @@ def clients(
     etcd37_command: Sequence[str], subject_command: Sequence[str], start_member: StartMember
 ) -> list[Etcd37Client]:
     """Clients of a fresh etcd 3.7 and of a fresh server under test."""
-    members = start_member(etcd37_command, *NO_FSYNC_FLAGS), start_member(subject_command)
+    members = start_member(etcd37_command, *REFERENCE_FLAGS), start_member(subject_command)
     return [Etcd37Client(member.channel()) for member in members]
 
 
@@ -38,7 +38,7 @@ def test_random_calls_match_etcd37(
     start_member: StartMember,
 ) -> None:
     """Runs the usual differential steps, with most Range calls as RangeStream."""
-    members = start_member(etcd37_command, *NO_FSYNC_FLAGS), start_member(subject_command)
+    members = start_member(etcd37_command, *REFERENCE_FLAGS), start_member(subject_command)
     reference, subject = (member.channel() for member in members)
     run_seed(reference, subject, seed, STEP_COUNT, RUN_KINDS["newer"])
 

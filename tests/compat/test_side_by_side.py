@@ -10,8 +10,16 @@ from pathlib import Path
 
 import pytest
 
+from rusd.pb import rpc_pb2 as rpc
 from tests.conftest import StartMember
-from tests.support.compat.side_by_side import NO_FSYNC_FLAGS, RUN_KINDS, run_seed
+from tests.support.compat.auth_steps import ROOT, UserCall, UserLogin, setup_steps
+from tests.support.compat.side_by_side import (
+    AUTH_RUN,
+    REFERENCE_FLAGS,
+    RUN_KINDS,
+    find_difference,
+    run_seed,
+)
 
 
 @pytest.mark.parametrize(
@@ -34,6 +42,32 @@ def test_random_calls_match_etcd(
 ) -> None:
     """Both servers start empty. Every response and every watcher's events must be equal."""
     flags = RUN_KINDS[kind].flags(tmp_path)
-    reference = start_member(etcd_command, *NO_FSYNC_FLAGS, *flags)
+    reference = start_member(etcd_command, *REFERENCE_FLAGS, *flags)
     subject = start_member(subject_command, *flags)
     run_seed(reference.channel(), subject.channel(), seed, steps, RUN_KINDS[kind])
+
+
+def test_login_with_replaced_password_matches_etcd(
+    etcd_command: Sequence[str],
+    subject_command: Sequence[str],
+    start_member: StartMember,
+    tmp_path: Path,
+) -> None:
+    """If etcd 3.5 batches its writes, it finds eve's old password past the end of its buffer."""
+    change = rpc.AuthUserChangePasswordRequest
+    commit_batch = rpc.AuthRoleAddRequest(name="other"), rpc.AuthRoleDeleteRequest(role="other")
+    requests = (
+        *commit_batch,
+        change(name="bob", password="old"),
+        change(name="eve", password="old"),
+        *commit_batch,
+        change(name="eve", password="new"),
+        *commit_batch,
+        change(name="ann", password="new"),
+    )
+    attempt = [*(UserCall(ROOT, each) for each in requests), UserLogin("eve", "old")]
+    steps = [*setup_steps(), *attempt * 5]  # a periodic commit can hide the stale entry
+    flags = AUTH_RUN.flags(tmp_path)
+    reference = start_member(etcd_command, *REFERENCE_FLAGS, *flags)
+    subject = start_member(subject_command, *flags)
+    assert not find_difference(reference.channel(), subject.channel(), steps, AUTH_RUN)

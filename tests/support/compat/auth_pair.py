@@ -23,11 +23,6 @@ _CODE_BY_AUTH_ERROR = {
 }
 BAD_TOKEN = CallResult(None, "UNAUTHENTICATED", "etcdserver: invalid auth token")
 OLD_REVISION = CallResult(None, "INVALID_ARGUMENT", "etcdserver: revision of auth store is old")
-LOGIN_FAILED = CallResult(
-    None,
-    "INVALID_ARGUMENT",
-    "etcdserver: authentication failed, invalid user ID or password",
-)
 PASSWORD_TOO_LONG = CallResult(None, "UNKNOWN", "bcrypt: password length exceeds 72 bytes")
 _EMPTY_USER_NAME = "etcdserver: user name is empty"
 _TOKEN_ERRORS = (_EMPTY_USER_NAME, OLD_REVISION.details)
@@ -68,7 +63,6 @@ class AuthPair:
         self._clients = (CompatClient(reference), CompatClient(subject))
         self._tokens: dict[str, tuple[str, str]] = {FORGED: ("x.y", "x.y")}
         self._rejected_users: set[str] = set()
-        self._deleted_users: set[str] = set()
 
     def close(self) -> None:
         for client in self._clients:
@@ -95,10 +89,6 @@ class AuthPair:
                 reference, subject = self._clients
                 expected, first = reference.login(user, password)
                 actual, second = subject.login(user, password)
-                if user in self._deleted_users and expected.code == "UNKNOWN":
-                    # A user without a password that etcd 3.5 deletes right after it was changed
-                    # can log in until the next write: logins read buffered data.
-                    expected = LOGIN_FAILED
                 assert_same(expected, actual)
                 if first:
                     self._tokens[user] = first, second
@@ -144,10 +134,7 @@ class AuthPair:
         match call.request:
             case rpc.CompactionRequest(revision=revision):
                 self.compacted = revision
-            case rpc.AuthUserAddRequest(name=name):
-                self._deleted_users.discard(name)
             case rpc.AuthUserDeleteRequest(name=name):
-                self._deleted_users.add(name)
                 if self._uses_jwt:
                     # etcd still accepts a deleted user's JWT for calls that any user may make.
                     self._tokens.pop(name, None)

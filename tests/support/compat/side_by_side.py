@@ -21,8 +21,12 @@ T = TypeVar("T")
 MAX_REPORTED_STEPS = 20
 SHRINK_TIMEOUT_S = 3.0
 """Timeout for events while shrinking. A spurious timeout only makes shrinking worse."""
-NO_FSYNC_FLAGS = ("--unsafe-no-fsync",)
-"""Flags that speed up the reference etcd, whose durability is not under test."""
+REFERENCE_FLAGS = ("--unsafe-no-fsync", "--backend-batch-limit=1")
+"""Flags of the reference etcd, whose durability is not under test.
+
+It commits each write separately. Otherwise etcd 3.5 can read past the end of its buffer
+(`bucketBuffer.Range`), and check a login against a replaced password or a deleted user.
+"""
 
 
 class StepRunner(Protocol):
