@@ -177,6 +177,7 @@ class FuzzPair:
         self._timeout_s = seconds
         self._pool = ValuePool(members=(1, 2), keys=KEYS, ttls=(LONG_TTL_S, LONG_TTL_S + 1))
         self._compared_count = 0
+        self._compaction_revisions: list[int] = []
 
     def call_generator(self, seed: int) -> Callable[[], FuzzCall]:
         """Returns a function that generates the next random call."""
@@ -194,7 +195,7 @@ class FuzzPair:
         """Sends a call to both servers. Raises DifferenceError or ReferenceCrashedError."""
         if call_skip_reason(call) or self._watch_skip_reason(call) or self._sort_skip_reason(call):
             return
-        if self._may_use_reserve(call):
+        if self._may_use_reserve(call) or self._may_use_cached_hash(call):
             return
         expected, actual = (
             wait() for wait in [client.start_call(call) for client in self._clients]
@@ -207,6 +208,16 @@ class FuzzPair:
         assert_same(expected, actual)
         self._compared_count += 1
         self._update_pool(call)
+        request = call.messages[0]
+        if isinstance(request, rpc.CompactionRequest) and expected.startswith("OK"):
+            self._compaction_revisions.append(request.revision)
+
+    def _may_use_cached_hash(self, call: FuzzCall) -> bool:
+        """Returns whether this asks for the hash of an earlier compaction, which etcd keeps."""
+        request = call.messages[0]
+        if not isinstance(request, rpc.HashKVRequest):
+            return False
+        return request.revision > 0 and request.revision in self._compaction_revisions[:-1]
 
     def _may_use_reserve(self, call: FuzzCall) -> bool:
         """Returns whether this is a conditional put under NOSPACE, which only rusd may accept."""
