@@ -16,7 +16,7 @@ from rusd.statemachine.alarms import (
     NoSpaceError,
 )
 from rusd.statemachine.apply import InternalError
-from rusd.statemachine.lessor import LeaseExistsError, NoSuchLeaseError
+from rusd.statemachine.lessor import LeaseExistsError, LeaseTtlTooLargeError, NoSuchLeaseError
 from rusd.wire.grpc import Code, Status
 from rusd.wire.refusals import Limit
 
@@ -196,6 +196,7 @@ _STATUS_BY_EXCEPTION: Final[dict[type[Exception], Status]] = {
     mvcc.KeyNotFoundError: KEY_NOT_FOUND,
     mvcc.LeaseNotFoundError: LEASE_NOT_FOUND,
     LeaseExistsError: LEASE_EXIST,
+    LeaseTtlTooLargeError: LEASE_TTL_TOO_LARGE,
     NoSuchLeaseError: LEASE_NOT_FOUND,
     NoSpaceError: NO_SPACE,
     DiskFullError: DISK_FULL,

@@ -32,7 +32,7 @@ from rusd.pb.rpc_pb2 import (
 )
 from rusd.runtime.steps import Steps
 from rusd.statemachine.entry import RequestKind
-from rusd.statemachine.lessor import MAX_TTL_S, Lessor, NoSuchLeaseError
+from rusd.statemachine.lessor import Lessor, NoSuchLeaseError
 from rusd.wire.grpc import Status
 from rusd.wire.memory_budget import Reservation
 from rusd.wire.service import (
@@ -151,9 +151,6 @@ class LeaseService:
         for connection, stream, message, request in parse_calls(
             calls, LeaseGrantRequest.FromString
         ):
-            if request.TTL > MAX_TTL_S:
-                connection.fail(stream, errors.LEASE_TTL_TOO_LARGE)
-                continue
             # Every member must grant the same lease, so ID and TTL are fixed before proposing.
             ttl = max(request.TTL, self._min_ttl)
             if not request.ID or ttl != request.TTL:

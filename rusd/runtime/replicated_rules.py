@@ -48,6 +48,11 @@ values are part of their log entry, whose size is limited.
 MAX_BLOCK_KEY_BYTES = 1 << 20
 """Approximate limit on the total size of the keys in one tombstone block."""
 
+# Leases.
+
+MAX_LEASE_TTL_S = 9_000_000_000
+"""As in etcd, which also checks it on apply, after permissions and alarms."""
+
 # Prefix quotas.
 
 MAX_QUOTAS = 256

@@ -48,6 +48,7 @@ from rusd.pb.rpc_pb2 import (
 )
 from rusd.raft.message import ConfState
 from rusd.runtime.histogram import DISK_LATENCY_BUCKETS_S, Histogram
+from rusd.runtime.replicated_rules import MAX_LEASE_TTL_S
 from rusd.runtime.steps import Steps, batched
 from rusd.statemachine import apply_auth
 from rusd.statemachine.alarms import (
@@ -68,7 +69,13 @@ from rusd.statemachine.entry import (
     decode_identity,
 )
 from rusd.statemachine.feature_level import FeatureLevel, feature_level_row
-from rusd.statemachine.lessor import Lease, LeaseError, LeaseExpireRequest, Lessor
+from rusd.statemachine.lessor import (
+    Lease,
+    LeaseError,
+    LeaseExpireRequest,
+    LeaseTtlTooLargeError,
+    Lessor,
+)
 from rusd.statemachine.membership import MemberChange, Membership, MembershipError, RowChanges
 from rusd.statemachine.revision_authors import RevisionAuthors
 from rusd.statemachine.space_reserve import SpaceReserve
@@ -594,6 +601,8 @@ class Applier:
             callback()
 
     def _lease_grant(self, request: LeaseGrantRequest) -> WriteResult:
+        if request.TTL > MAX_LEASE_TTL_S:
+            raise LeaseTtlTooLargeError
         self.lessor.grant(request.ID, request.TTL, self.keyspace.consistent_index.log_index + 1)
         self._store_lease(request.ID)
         response = LeaseGrantResponse(ID=request.ID, TTL=request.TTL)

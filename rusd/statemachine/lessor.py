@@ -24,8 +24,6 @@ _ROW_STRUCT: Final = Struct(">qqQ")
 _EXPIRY_STRUCT: Final = Struct(">qQ")
 _LEASE_BYTES: Final = 650
 """The memory of a lease with up to four keys, including its expiry check."""
-MAX_TTL_S: Final = 9_000_000_000
-"""The maximum TTL of a lease in seconds, as in etcd."""
 MAX_OUTAGE_GRACE_S: Final = 2.0
 """The longest grace period after an outage, a time in which renewals could not be served.
 
@@ -43,6 +41,10 @@ class LeaseError(Exception):
 
 class LeaseExistsError(LeaseError):
     """A lease with the requested ID already exists."""
+
+
+class LeaseTtlTooLargeError(LeaseError):
+    """The requested TTL exceeds `MAX_LEASE_TTL_S`."""
 
 
 class NoSuchLeaseError(LeaseError):

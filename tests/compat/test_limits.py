@@ -70,6 +70,15 @@ def test_lease_ttl_limits_match_etcd(both: ClientPair, ttl: int) -> None:
             assert client.call("LeaseRevoke", revoke).code in ("OK", "NOT_FOUND")
 
 
+@pytest.mark.parametrize("alarm", ["NOSPACE", "CORRUPT"])
+def test_alarm_takes_precedence_over_a_too_large_ttl(both: ClientPair, alarm: str) -> None:
+    both.assert_same("Alarm", rpc.AlarmRequest(action="ACTIVATE", memberID=1, alarm=alarm))
+    try:
+        both.assert_same("LeaseGrant", rpc.LeaseGrantRequest(TTL=2**62, ID=5))
+    finally:
+        both.assert_same("Alarm", rpc.AlarmRequest(action="DEACTIVATE", memberID=1, alarm=alarm))
+
+
 def open_watch(client: CompatClient, create: rpc.WatchCreateRequest) -> WatchRecorder:
     """Opens a watch stream, creates one watcher, and waits for the confirmation."""
     stream = client.watch_stream()
