@@ -311,11 +311,11 @@ class AuthStore:
             raise errors.InvalidAuthMgmtError
         role = _copy(self._require_role(name))
         same = [each for each in role.keyPermission if _has_same_range(each, permission)]
-        if same:
-            # etcd up to 3.7 compares only with the first permission that has the same key. It could
-            # add a second one for this range, and the old permission would stay in force.
-            same[0].permType = permission.permType
-        else:
+        # etcd up to 3.7 compares only with the first permission that has the same key, so a role
+        # that was copied from etcd can have several for this range. None may stay in force.
+        for each in same:
+            each.permType = permission.permType
+        if not same:
             role.keyPermission.append(permission)
             role.keyPermission.sort(key=lambda each: each.key)
         return self._put_role(role)

@@ -429,6 +429,19 @@ def test_roles_and_permissions_are_sorted_with_one_permission_per_range(store: A
     assert store.roles_of("root") == store.roles() == ["letters", "root"]
 
 
+def test_grant_also_narrows_a_duplicate_permission_from_etcd(store: AuthStore) -> None:
+    users, _ = store.contents()
+    granted = [permission(b"b", b"d", Permission.READ), permission(b"b"), permission(b"b")]
+    store.replace(
+        store.enabled, store.revision, users, [Role(name=b"letters", keyPermission=granted)]
+    )
+    store.check(store.identity("alice"), WRITE, b"b", b"")
+    store.grant_permission("letters", permission(b"b", kind=Permission.READ))
+    store.check(store.identity("alice"), READ, b"b", b"")
+    with pytest.raises(errors.PermissionDeniedError):
+        store.check(store.identity("alice"), WRITE, b"b", b"")
+
+
 def test_only_a_deletion_or_a_new_password_invalidates_a_user(store: AuthStore) -> None:
     invalidated: list[str] = []
     store.on_user_invalidated.append(invalidated.append)
