@@ -28,7 +28,7 @@ from rusd.statemachine.apply_auth import ADMIN_KINDS
 from rusd.statemachine.archive import SETTINGS_ROW, ArchiveUpdate
 from rusd.statemachine.entry import MEMBER_IDENTITY, EntryRequest
 from rusd.statemachine.entry import RequestKind as Kind
-from rusd.statemachine.lessor import LeaseExpireRequest, NoSuchLeaseError
+from rusd.statemachine.lessor import LeaseExpireRequest, LeaseTtlTooLargeError, NoSuchLeaseError
 from rusd.statemachine.membership import MemberAction, MemberChange, MemberExistsError
 from rusd.statemachine.revision_authors import author_of
 from tests.support.mvcc.slow_disk import SlowDisk, TickingClock
@@ -121,6 +121,13 @@ def test_user_and_alarms_decide_which_requests_are_rejected(
         else:
             assert outcome[0] == machine.keyspace.revision
     assert errors == {kind: error for error, kinds in expected.items() for kind in kinds}
+
+
+def test_too_large_ttl_grants_no_lease(machine: StateMachine) -> None:
+    longest = rules.MAX_LEASE_TTL_S
+    grants = (rpc.LeaseGrantRequest(ID=1, TTL=ttl) for ttl in (longest + 1, longest))
+    granted = rpc.LeaseGrantResponse(ID=1, TTL=longest).SerializeToString()
+    assert machine.apply(*grants) == [LeaseTtlTooLargeError, (1, granted)]
 
 
 def test_compaction_needs_a_revision_after_the_last_one_and_starts_the_physical_one(
