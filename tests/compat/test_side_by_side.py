@@ -9,17 +9,21 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
+from google.protobuf.message import Message
 
 from rusd.pb import rpc_pb2 as rpc
 from tests.conftest import StartMember
+from tests.fuzz.calls import FuzzCall
 from tests.support.compat.auth_steps import ROOT, UserCall, UserLogin, setup_steps
 from tests.support.compat.side_by_side import (
     AUTH_RUN,
+    FUZZ_RUN,
     REFERENCE_FLAGS,
     RUN_KINDS,
     find_difference,
     run_seed,
 )
+from tests.support.methods import UNARY_METHODS
 
 
 @pytest.mark.parametrize(
@@ -45,6 +49,33 @@ def test_random_calls_match_etcd(
     reference = start_member(etcd_command, *REFERENCE_FLAGS, *flags)
     subject = start_member(subject_command, *flags)
     run_seed(reference.channel(), subject.channel(), seed, steps, RUN_KINDS[kind])
+
+
+@pytest.mark.parametrize(
+    "requests",
+    [
+        [
+            rpc.AuthRoleAddRequest(name="role"),
+            rpc.AuthRoleGrantPermissionRequest(name="role", perm={"key": b"a", "range_end": b"b"}),
+            *[rpc.AuthRoleGrantPermissionRequest(name="role", perm={"key": b"a"})] * 2,
+            rpc.AuthRoleGetRequest(role="role"),
+        ],
+        [
+            rpc.AlarmRequest(action="ACTIVATE", alarm="CORRUPT"),
+            rpc.TxnRequest(success=[{"request_txn": {}}]),
+        ],
+    ],
+    ids=["second grant", "nested read under CORRUPT"],
+)
+def test_fuzzing_allows_for_documented_differences(
+    requests: list[Message],
+    etcd_command: Sequence[str],
+    subject_command: Sequence[str],
+    start_member: StartMember,
+) -> None:
+    calls = [FuzzCall(UNARY_METHODS[type(each)], (each,)) for each in requests]
+    reference, subject = start_member(etcd_command), start_member(subject_command)
+    assert not find_difference(reference.channel(), subject.channel(), calls, FUZZ_RUN)
 
 
 def test_login_with_replaced_password_matches_etcd(

@@ -15,6 +15,7 @@ from google.protobuf.message import Message
 from rusd.api.errors import MEMBER_EXIST, PEER_URL_EXIST
 from rusd.pb import lock_pb2 as lock
 from rusd.pb import rpc_pb2 as rpc
+from rusd.pb.auth_pb2 import Permission
 from rusd.pb.election_pb2 import CampaignRequest, ProclaimRequest, ResignRequest
 from tests.fuzz.calls import CallGenerator, FuzzCall, GrpcMethod, ValuePool, abbreviate_message
 from tests.support.compat import steps
@@ -79,6 +80,16 @@ class FuzzClient:
         stub = UNARY_METHODS[rpc.RangeRequest].bind(self.channel)
         response: rpc.RangeResponse = stub(request, timeout=self._timeout_s)
         return response
+
+    def permissions(self, role: str) -> list[Permission]:
+        """Returns a role's permissions in their stored order, or none if it does not exist."""
+        stub = UNARY_METHODS[rpc.AuthRoleGetRequest].bind(self.channel)
+        try:
+            return list(stub(rpc.AuthRoleGetRequest(role=role), timeout=self._timeout_s).perm)
+        except grpc.RpcError as error:
+            if error.details() != "etcdserver: role name not found":
+                raise
+            return []
 
 
 def _format_error(error: grpc.RpcError) -> str:
@@ -197,6 +208,8 @@ class FuzzPair:
             return
         if self._may_use_reserve(call) or self._may_use_cached_hash(call):
             return
+        if self._duplicates_permission(call) or self._is_nested_read_under_corrupt(call):
+            return
         expected, actual = (
             wait() for wait in [client.start_call(call) for client in self._clients]
         )
@@ -218,6 +231,26 @@ class FuzzPair:
         if not isinstance(request, rpc.HashKVRequest):
             return False
         return request.revision > 0 and request.revision in self._compaction_revisions[:-1]
+
+    def _duplicates_permission(self, call: FuzzCall) -> bool:
+        """Returns whether etcd would add a second permission for a range, because it looks only at
+        the first one with the same key.
+        """
+        request = call.messages[0]
+        if not isinstance(request, rpc.AuthRoleGrantPermissionRequest):
+            return False
+        granted = self._clients[0].permissions(request.name)
+        ends = [each.range_end for each in granted if each.key == request.perm.key]
+        return request.perm.range_end in ends[1:]
+
+    def _is_nested_read_under_corrupt(self, call: FuzzCall) -> bool:
+        """Returns whether etcd would reject a read because it treats nesting as a write."""
+        request = call.messages[0]
+        is_corrupt = any(alarm == rpc.CORRUPT for _, alarm in self._pool.alarms)
+        if not is_corrupt or not isinstance(request, rpc.TxnRequest):
+            return False
+        kinds = {each.WhichOneof("request") for each in txn_operations(request)}
+        return kinds - {"request_range"} == {"request_txn"}
 
     def _may_use_reserve(self, call: FuzzCall) -> bool:
         """Returns whether this is a conditional put under NOSPACE, which only rusd may accept."""
