@@ -165,20 +165,23 @@ class _Overtaker:
 
     def __init__(self, reservation: Reservation, connection: MemoryConsumer | None) -> None:
         self._reservation = reservation
-        self._size = reservation.size_bytes
         self._connection = connection
-        self._transferred_before = 0 if connection is None else connection.transferred_bytes
+        transferred = 0 if connection is None else connection.transferred_bytes
+        self._transferred_when_sent = transferred + reservation.size_bytes
+        self.held_bytes = reservation.size_bytes
+        """An estimate of its memory that is still in use. It never grows: what a restarted call
+        reserves later is not in the headroom.
+        """
 
-    @property
-    def held_bytes(self) -> int:
-        """An estimate of its memory that is still in use."""
-        connection = self._connection
+    def measure(self) -> None:
+        """Updates `held_bytes`."""
         if self._reservation.size_bytes:
-            return self._size
-        if connection is None:
-            return 0
-        is_sent = connection.transferred_bytes - self._transferred_before >= self._size
-        return 0 if is_sent else min(self._size, connection.buffered_bytes)
+            return
+        connection = self._connection
+        if connection is None or connection.transferred_bytes >= self._transferred_when_sent:
+            self.held_bytes = 0
+        else:
+            self.held_bytes = min(self.held_bytes, connection.buffered_bytes)
 
 
 class _Progress:
@@ -289,6 +292,8 @@ class MemoryBudget:
     def _measure(self) -> None:
         self._measured_bytes = sum(each.buffered_bytes for each in self.connections)
         self._unmeasured_bytes = 0
+        for overtaker in self._overtakers:
+            overtaker.measure()
         self._overtakers = [each for each in self._overtakers if each.held_bytes]
         self._overtaker_bytes = sum(each.held_bytes for each in self._overtakers)
         self._update_pressure()

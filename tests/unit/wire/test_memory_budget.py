@@ -1,5 +1,6 @@
 """Work waits for the memory budget, and only slow clients are closed to make room."""
 
+import asyncio
 import gzip
 import logging
 from contextlib import suppress
@@ -184,6 +185,28 @@ async def test_overtakers_leave_room_for_smaller_calls_and_delay_no_waiter() -> 
     slow.buffered_bytes = 61 * MIB
     budget.on_usage_changed()
     await until(lambda: large.size_bytes, "the first waiter fits beside the slow client")
+
+
+async def test_overtaker_that_restarts_counts_in_full_when_its_turn_comes() -> None:
+    budget = new_budget()
+    client, slow = Consumer("", 1000), Consumer("slow", 80 * MIB)
+    budget.connections = [client, slow]
+    budget.check_slow_clients()
+    reads = [waiting(budget, "a", 4 * MIB) for _ in range(30)]
+    for _ in reads:
+        await until(lambda: budget.reserved_bytes, "a read overtakes")
+        read = next(each for each in reads if each.size_bytes)
+        with pytest.raises(MemoryUnavailableError):
+            read.take(8 * MIB)
+        read.wait(lambda: None)
+    slow.buffered_bytes = 0
+    for _ in reads:
+        rechecked = asyncio.Event()
+        budget.pause(client, rechecked.set)
+        budget.on_usage_changed()
+        await until(rechecked.is_set, "the budget admits what fits")
+        assert budget.reserved_bytes == 80 * MIB
+    assert client.buffered_bytes, "the connection stays open"
 
 
 async def test_large_upload_gets_no_window_until_memory_is_reserved() -> None:
