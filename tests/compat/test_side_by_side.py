@@ -6,6 +6,7 @@ change, with simple tokens or JWTs. `any` fuzzes the whole API.
 """
 
 from collections.abc import Sequence
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -14,16 +15,17 @@ from google.protobuf.message import Message
 from rusd.pb import rpc_pb2 as rpc
 from tests.conftest import StartMember
 from tests.fuzz.calls import FuzzCall
+from tests.fuzz.differential import FuzzPair
 from tests.support.compat.auth_steps import ROOT, UserCall, UserLogin, setup_steps
+from tests.support.compat.client import RESPONSE_TIMEOUT_S
 from tests.support.compat.side_by_side import (
     AUTH_RUN,
-    FUZZ_RUN,
     REFERENCE_FLAGS,
     RUN_KINDS,
     find_difference,
     run_seed,
 )
-from tests.support.methods import UNARY_METHODS
+from tests.support.methods import UNARY_METHODS, WATCH_METHOD
 
 
 @pytest.mark.parametrize(
@@ -51,31 +53,72 @@ def test_random_calls_match_etcd(
     run_seed(reference.channel(), subject.channel(), seed, steps, RUN_KINDS[kind])
 
 
+def _unary(request: Message) -> FuzzCall:
+    return FuzzCall(UNARY_METHODS[type(request)], (request,))
+
+
+def _grant(range_end: bytes) -> FuzzCall:
+    permission = {"key": b"a", "range_end": range_end}
+    return _unary(rpc.AuthRoleGrantPermissionRequest(name="role", perm=permission))
+
+
+def _watch_and_cancel(revision: int) -> FuzzCall:
+    create = rpc.WatchRequest(create_request={"key": b"a", "start_revision": revision})
+    return FuzzCall(WATCH_METHOD, (create, rpc.WatchRequest(cancel_request={})))
+
+
 @pytest.mark.parametrize(
-    "requests",
+    ("setup", "different", "similar"),
     [
-        [
-            rpc.AuthRoleAddRequest(name="role"),
-            rpc.AuthRoleGrantPermissionRequest(name="role", perm={"key": b"a", "range_end": b"b"}),
-            *[rpc.AuthRoleGrantPermissionRequest(name="role", perm={"key": b"a"})] * 2,
-            rpc.AuthRoleGetRequest(role="role"),
-        ],
-        [
-            rpc.AlarmRequest(action="ACTIVATE", alarm="CORRUPT"),
-            rpc.TxnRequest(success=[{"request_txn": {}}]),
-        ],
+        (
+            [_unary(rpc.AuthRoleAddRequest(name="role")), _grant(b"b"), _grant(b"")],
+            _grant(b""),
+            _grant(b"b"),
+        ),
+        (
+            [_unary(rpc.AlarmRequest(action="ACTIVATE", alarm="CORRUPT"))],
+            _unary(rpc.TxnRequest(success=[{"request_txn": {}}])),
+            _unary(rpc.TxnRequest(success=[{"request_txn": {}}, {"request_put": {"key": b"a"}}])),
+        ),
+        (
+            [*[_unary(rpc.PutRequest(key=b"b"))] * 2, _unary(rpc.CompactionRequest(revision=3))],
+            _watch_and_cancel(2),
+            _watch_and_cancel(3),
+        ),
     ],
-    ids=["second grant", "nested read under CORRUPT"],
+    ids=["second grant", "nested read under CORRUPT", "cancel of a compacted watcher"],
 )
-def test_fuzzing_allows_for_documented_differences(
-    requests: list[Message],
+def test_fuzzing_skips_only_documented_differences(
+    setup: list[FuzzCall],
+    different: FuzzCall,
+    similar: FuzzCall,
     etcd_command: Sequence[str],
     subject_command: Sequence[str],
     start_member: StartMember,
 ) -> None:
-    calls = [FuzzCall(UNARY_METHODS[type(each)], (each,)) for each in requests]
     reference, subject = start_member(etcd_command), start_member(subject_command)
-    assert not find_difference(reference.channel(), subject.channel(), calls, FUZZ_RUN)
+    with closing(FuzzPair(reference.channel(), subject.channel(), RESPONSE_TIMEOUT_S)) as pair:
+        for call in (*setup, similar):
+            assert not pair.skip_reason(call)
+            pair.run(call)
+        assert pair.skip_reason(different)
+
+
+def test_reads_with_an_outdated_jwt_differ_only_as_documented(
+    etcd_command: Sequence[str],
+    subject_command: Sequence[str],
+    start_member: StartMember,
+    tmp_path: Path,
+) -> None:
+    kind = RUN_KINDS["jwt"]
+    flags = kind.flags(tmp_path)
+    read = rpc.TxnRequest(success=[{"request_range": {"key": b"a"}}])
+    steps = [*setup_steps(), UserCall(ROOT, rpc.AuthRoleAddRequest(name="another"))]
+    for txn in (rpc.TxnRequest(), read):
+        nested = rpc.TxnRequest(failure=[{"request_txn": txn}])
+        steps += [UserCall("ann", txn), UserCall("ann", nested)]
+    reference, subject = start_member(etcd_command, *flags), start_member(subject_command, *flags)
+    assert not find_difference(reference.channel(), subject.channel(), steps, kind)
 
 
 def test_login_with_replaced_password_matches_etcd(

@@ -179,6 +179,12 @@ def call_skip_reason(call: FuzzCall) -> str:
     return steps.request_skip_reason(request)
 
 
+def _is_conditional_put(request: Message) -> bool:
+    if isinstance(request, rpc.TxnRequest) and len(request.success) == 1:
+        return any(each.key == request.success[0].request_put.key for each in request.compare)
+    return isinstance(request, (lock.LockRequest, CampaignRequest, ProclaimRequest))
+
+
 class FuzzPair:
     """Runs fuzzed calls on etcd and the server under test, and compares the responses."""
 
@@ -204,11 +210,7 @@ class FuzzPair:
 
     def run(self, call: FuzzCall) -> None:
         """Sends a call to both servers. Raises DifferenceError or ReferenceCrashedError."""
-        if call_skip_reason(call) or self._watch_skip_reason(call) or self._sort_skip_reason(call):
-            return
-        if self._may_use_reserve(call) or self._may_use_cached_hash(call):
-            return
-        if self._duplicates_permission(call) or self._is_nested_read_under_corrupt(call):
+        if self.skip_reason(call):
             return
         expected, actual = (
             wait() for wait in [client.start_call(call) for client in self._clients]
@@ -225,41 +227,34 @@ class FuzzPair:
         if isinstance(request, rpc.CompactionRequest) and expected.startswith("OK"):
             self._compaction_revisions.append(request.revision)
 
-    def _may_use_cached_hash(self, call: FuzzCall) -> bool:
-        """Returns whether this asks for the hash of an earlier compaction, which etcd keeps."""
-        request = call.messages[0]
-        if not isinstance(request, rpc.HashKVRequest):
-            return False
-        return request.revision > 0 and request.revision in self._compaction_revisions[:-1]
-
-    def _duplicates_permission(self, call: FuzzCall) -> bool:
-        """Returns whether etcd would add a second permission for a range, because it looks only at
-        the first one with the same key.
+    def skip_reason(self, call: FuzzCall) -> str:
+        """Returns why a call must be skipped in the servers' current state, or "" if it can be
+        compared.
         """
         request = call.messages[0]
-        if not isinstance(request, rpc.AuthRoleGrantPermissionRequest):
-            return False
-        granted = self._clients[0].permissions(request.name)
-        ends = [each.range_end for each in granted if each.key == request.perm.key]
-        return request.perm.range_end in ends[1:]
+        match request:
+            case rpc.HashKVRequest():
+                if request.revision > 0 and request.revision in self._compaction_revisions[:-1]:
+                    return "etcd keeps the hashes of earlier compactions"
+            case rpc.AuthRoleGrantPermissionRequest():
+                granted = self._clients[0].permissions(request.name)
+                ends = [each.range_end for each in granted if each.key == request.perm.key]
+                if request.perm.range_end in ends[1:]:
+                    return "etcd updates only a key's first permission, and duplicates the others"
+        return (
+            call_skip_reason(call)
+            or self._alarm_skip_reason(request)
+            or self._watch_skip_reason(call)
+            or self._sort_skip_reason(request)
+        )
 
-    def _is_nested_read_under_corrupt(self, call: FuzzCall) -> bool:
-        """Returns whether etcd would reject a read because it treats nesting as a write."""
-        request = call.messages[0]
-        is_corrupt = any(alarm == rpc.CORRUPT for _, alarm in self._pool.alarms)
-        if not is_corrupt or not isinstance(request, rpc.TxnRequest):
-            return False
-        kinds = {each.WhichOneof("request") for each in txn_operations(request)}
-        return kinds - {"request_range"} == {"request_txn"}
-
-    def _may_use_reserve(self, call: FuzzCall) -> bool:
-        """Returns whether this is a conditional put under NOSPACE, which only rusd may accept."""
-        request = call.messages[0]
-        if all(alarm != rpc.NOSPACE for _, alarm in self._pool.alarms):
-            return False
-        if isinstance(request, rpc.TxnRequest) and len(request.success) == 1:
-            return any(each.key == request.success[0].request_put.key for each in request.compare)
-        return isinstance(request, (lock.LockRequest, CampaignRequest, ProclaimRequest))
+    def _alarm_skip_reason(self, request: Message) -> str:
+        alarms = {alarm for _, alarm in self._pool.alarms}
+        if rpc.CORRUPT in alarms and steps.is_nested_read(request):
+            return "etcd treats a nested transaction as a write"
+        if rpc.NOSPACE in alarms and _is_conditional_put(request):
+            return "only rusd has a reserve for conditional puts"
+        return ""
 
     def _watch_skip_reason(self, call: FuzzCall) -> str:
         creates = [
@@ -267,12 +262,12 @@ class FuzzPair:
             for request in call.messages
             if isinstance(request, rpc.WatchRequest)
         ]
-        if len(creates) > 1 and any(0 < start < self._pool.compact_revision for start in creates):
+        compacted = max(self._compaction_revisions, default=0)
+        if len(creates) > 1 and any(0 < start < compacted for start in creates):
             return "etcd keeps the id of a watcher that compaction has cancelled"
         return ""
 
-    def _sort_skip_reason(self, call: FuzzCall) -> str:
-        request = call.messages[0]
+    def _sort_skip_reason(self, request: Message) -> str:
         ranges = [request] if isinstance(request, rpc.RangeRequest) else []
         parts = list(txn_operations(request)) if isinstance(request, rpc.TxnRequest) else []
         ranges += [part.request_range for part in parts]

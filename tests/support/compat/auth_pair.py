@@ -12,9 +12,11 @@ from tests.support.compat.auth_steps import (
     UserKeepAlive,
     UserLogin,
     UserWatch,
+    key_ranges,
 )
 from tests.support.compat.client import RESPONSE_TIMEOUT_S, CallResult, CompatClient, Metadata
 from tests.support.compat.pair import DifferenceError, assert_same
+from tests.support.compat.steps import is_nested_read
 
 _CODE_BY_AUTH_ERROR = {
     "auth: user name is empty": "INVALID_ARGUMENT",
@@ -126,6 +128,9 @@ class AuthPair:
         is_auth_status = call.method == "AuthStatus" and actual.response is not None
         if is_auth_status and expected.details in _NOT_ROOT_ERRORS:
             return  # etcd 3.5 restricts AuthStatus to root
+        has_no_key = is_nested_read(call.request) and not list(key_ranges(call.request))
+        if has_no_key and actual == OLD_REVISION and expected.response is not None:
+            return  # etcd treats it as a write, whose token it checks only for each key
         assert_same(expected, actual)
         if expected.response is None:
             return

@@ -153,7 +153,7 @@ class AuthStepGenerator(StepGenerator):
         Whether etcd permits such an empty range depends on the shape of the user's permission tree.
         """
         request = super().random_request(kind)
-        for each in _key_ranges(request):
+        for each in key_ranges(request):
             if each.range_end not in (b"", b"\0") and each.range_end < each.key:
                 each.range_end = b""
         return request
@@ -283,11 +283,11 @@ class AuthStepGenerator(StepGenerator):
         )
 
 
-def _key_ranges(message: Any) -> Iterator[Any]:
+def key_ranges(message: Any) -> Iterator[Any]:
     """Yields every message in a request that has a key and a range end."""
     if hasattr(message, "range_end"):
         yield message
     for field, value in message.ListFields():
         if field.message_type is not None:
             for inner in (value,) if isinstance(value, Message) else value:
-                yield from _key_ranges(inner)
+                yield from key_ranges(inner)

@@ -196,6 +196,14 @@ def _txn_skip_reason(request: rpc.TxnRequest) -> str:
     return ""
 
 
+def is_nested_read(request: Message) -> bool:
+    """Returns whether this is a transaction that rusd serves as a read, and etcd as a write."""
+    if not isinstance(request, rpc.TxnRequest):
+        return False
+    kinds = {each.WhichOneof("request") for each in txn_operations(request)}
+    return kinds - {"request_range"} == {"request_txn"}
+
+
 def txn_operations(request: rpc.TxnRequest) -> Iterator[rpc.RequestOp]:
     """Yields all operations of a transaction, including those of nested transactions."""
     for op in (*request.success, *request.failure):
