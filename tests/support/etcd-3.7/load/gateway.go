@@ -8,6 +8,7 @@ import (
 	"math/rand"
 	"net"
 	"net/http"
+	"net/http/httptrace"
 	"os"
 	"path"
 	"sync/atomic"
@@ -17,6 +18,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
@@ -68,10 +70,17 @@ type gatewayError struct {
 
 func (g *gateway) post(ctx context.Context, method string, message any) (io.ReadCloser, error) {
 	body, _ := protojson.Marshal(message.(proto.Message))
-	request, _ := http.NewRequestWithContext(ctx, "POST", gatewayURL("http", method), bytes.NewReader(body))
+	var server peer.Peer
+	traced := httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
+		GotConn: func(info httptrace.GotConnInfo) { server.Addr = info.Conn.RemoteAddr() },
+	})
+	request, _ := http.NewRequestWithContext(traced, "POST", gatewayURL("http", method), bytes.NewReader(body))
 	request.Header = g.header()
 	response, err := g.http.Do(request)
-	if err != nil {
+	if err != nil && isOldProcess(&server) {
+		// A pooled connection that overflowed the accept queue is not reset until it is used.
+		return g.post(ctx, method, message)
+	} else if err != nil {
 		return nil, unavailable(err)
 	}
 	if response.StatusCode == http.StatusOK {

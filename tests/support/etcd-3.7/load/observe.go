@@ -113,7 +113,7 @@ func restartMember() {
 	restartEnd.Store(time.Now().Add(reconnectTimeout).UnixNano())
 }
 
-// isOldProcess returns whether a gRPC call went to the process that the restart ended. The time of
+// isOldProcess returns whether a call went to the process that the restart ended. The time of
 // its error cannot tell: with thousands of runnable goroutines, this program takes many seconds to
 // notice a closed connection.
 func isOldProcess(server *peer.Peer) bool {
