@@ -21,8 +21,10 @@ TlsWrapper = Callable[[ProtocolFactory], ProtocolFactory]
 is called after the TLS handshake.
 """
 
-_LISTEN_BACKLOG: Final = 1024
-"""Maximum connections that the kernel queues until they are accepted."""
+_LISTEN_BACKLOG: Final = 65_535
+"""Maximum connections that the kernel queues until they are accepted. It lowers this to
+`net.core.somaxconn`, which is etcd's backlog.
+"""
 _FD_POLL_INTERVAL_S: Final = 0.1
 """How often a listener that stopped accepting for lack of file descriptors checks whether some are
 free again.

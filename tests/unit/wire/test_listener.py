@@ -12,7 +12,7 @@ import pytest
 
 from rusd.config.url import parse_url
 from rusd.runtime.syscalls import private_files
-from rusd.wire.listener import FdQuota, Listener, ProtocolFactory, with_optional_tls
+from rusd.wire.listener import FdQuota, Listener, ProtocolFactory, bind_tcp, with_optional_tls
 
 
 class Echo(asyncio.Protocol):
@@ -46,6 +46,15 @@ async def test_listener_pauses_while_fd_quota_is_exhausted() -> None:
     listener.close()
     for _, writer in clients:
         writer.close()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads a Linux sysctl")
+def test_burst_of_connections_is_queued_up_to_the_kernel_limit() -> None:
+    limit = int(Path("/proc/sys/net/core/somaxconn").read_text())
+    with bind_tcp("127.0.0.1", 0) as listening:
+        for _ in range(min(limit, 1500)):
+            # It stays in the queue. If that is full, the kernel drops the SYN.
+            socket.create_connection(listening.getsockname(), timeout=5).close()
 
 
 @pytest.mark.parametrize("full", [False, True])
