@@ -56,14 +56,14 @@ six.
 def has_too_many_fields(message: bytes, max_operations: int) -> bool:
     """Returns whether a serialized TxnRequest has far more compares and operations than allowed.
 
-    This guards the parser: 2 MB of empty operations would take seconds. Returns False for a
-    malformed message.
+    This guards the parser: 2 MB of empty operations would take seconds. A malformed part
+    counts up to its first error.
     """
     remaining_fields = _MAX_FIELDS_PER_OP * max_operations
     spans = [(0, len(message), False)]
-    try:
-        while spans:
-            position, end, is_operation = spans.pop()
+    while spans:
+        position, end, is_operation = spans.pop()
+        try:
             while position < end:
                 remaining_fields -= 1
                 if remaining_fields < 0:
@@ -79,8 +79,8 @@ def has_too_many_fields(message: bytes, max_operations: int) -> bool:
                     position += size
                 else:
                     position += _FIXED_FIELD_BYTES.get(kind, 0)
-    except IndexError:
-        pass
+        except IndexError:
+            continue  # inside an unknown group, protobuf skips it and parses the other spans
     return False
 
 

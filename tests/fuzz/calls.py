@@ -56,9 +56,12 @@ class FuzzCall:
     method: GrpcMethod
     messages: tuple[Message, ...]
     user: str = ""
+    corrupted: bytes = b""
+    """If set, it is sent in place of the messages."""
 
     def __str__(self) -> str:
         text = " ".join(f"{{ {abbreviate_message(message)} }}" for message in self.messages)
+        text = repr(self.corrupted[:100]) if self.corrupted else text
         return f"{self.method.path} {text}{self.user and f' by {self.user}'}"
 
 

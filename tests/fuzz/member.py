@@ -210,6 +210,7 @@ class FuzzTarget:
         for call in calls:
             path = call.method.path.encode()
             messages = [message.SerializeToString() for message in call.messages]
+            messages = [call.corrupted] if call.corrupted else messages
             if not loopback.has_method(path):
                 raise FuzzFailureError(f"unknown method {call.method.path}")
             head = RequestHeaders(path, {})
@@ -250,6 +251,8 @@ class FuzzTarget:
                 call.method.response.FromString(response)
             except DecodeError:
                 self._failures.append(f"{call}\n  got a response that cannot be parsed")
+        elif call.corrupted and response == errors.MALFORMED_REQUEST:
+            pass
         elif isinstance(response, Status) and _is_unexpected_status(call.method, response):
             self._failures.append(f"{call}\n  failed with {response}")
 

@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 from random import Random
 from typing import Final
@@ -10,6 +10,7 @@ from typing import Final
 import uvloop
 
 from tests.fuzz.calls import CallGenerator, FuzzCall, ValuePool
+from tests.fuzz.lengths import with_random_huge_lengths
 from tests.fuzz.member import FuzzFailureError, check_replay, fuzz_target
 from tests.support.compat.side_by_side import RunFailedError, shrink
 from tests.support.mvcc.keyspace_harness import fresh_directory
@@ -17,6 +18,7 @@ from tests.support.mvcc.keyspace_harness import fresh_directory
 _CONCURRENCY_LEVELS: Final = (1, 8, 64, 400)
 """Choices for the number of concurrent calls, and thus roughly of requests per entry."""
 
+_CORRUPTION_PROBABILITY: Final = 0.05
 _CLOCK_ADVANCE_PROBABILITY: Final = 0.01
 
 
@@ -45,7 +47,7 @@ def fuzz_seed(seed: int, calls: int) -> Counter[str]:
             yield (
                 AdvanceClock(random.choice((1, 10, 1000)))
                 if random.random() < _CLOCK_ADVANCE_PROBABILITY
-                else (generator.next_call())
+                else _sometimes_corrupted(generator.next_call(), random)
             )
 
     executed: list[FuzzStep] = []
@@ -53,6 +55,14 @@ def fuzz_seed(seed: int, calls: int) -> Counter[str]:
         return uvloop.run(_run_steps(generate_steps, concurrency, executed))
     except FuzzFailureError as error:
         raise RunFailedError(seed, executed, f"{concurrency} at a time: {error}") from None
+
+
+def _sometimes_corrupted(call: FuzzCall, random: Random) -> FuzzCall:
+    # A MemberAdd that lost its `isLearner` would cost the member its quorum.
+    if random.random() > _CORRUPTION_PROBABILITY or call.method.name == "MemberAdd":
+        return call
+    message = call.messages[0].SerializeToString()
+    return replace(call, corrupted=with_random_huge_lengths(message, random))
 
 
 def replay_steps(steps: Sequence[FuzzStep], concurrency: int) -> str:

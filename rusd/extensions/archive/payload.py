@@ -77,7 +77,7 @@ def _split_messages(payload: bytes) -> Iterator[bytes]:
     while position < len(payload):
         try:
             size, start = varint_at(payload, position + 1)
-        except (IndexError, OverflowError):
+        except IndexError:
             size = 1
             start = len(payload)
         if not payload.startswith(_CHANGES_TAG, position) or not 0 <= size <= len(payload) - start:

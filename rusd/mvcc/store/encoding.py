@@ -49,6 +49,9 @@ def varint_at(message: bytes, position: int, max_bytes: int = 9) -> tuple[int, i
     Raises IndexError if the varint is truncated or longer than `max_bytes`. The default of 9 bytes
     keeps the result below 2^63.
     """
+    # A hostile length can make `position` huge. Compiled, such an index raises ValueError.
+    if position >= len(message):
+        raise IndexError
     number = message[position]
     if number < 128:
         return number, position + 1

@@ -12,6 +12,8 @@ from rusd.pb.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
+from tests.fuzz.lengths import with_huge_lengths
+from tests.fuzz.targets.comparisons import plain_requests
 
 MAX_TXN_OPS = 4
 
@@ -49,3 +51,21 @@ def test_only_txn_with_excessive_fields_is_rejected_before_parsing() -> None:
     assert not has_too_many_fields(
         b"\xff" * 100, MAX_TXN_OPS
     )  # malformed: left for the parser to reject
+
+
+def test_huge_lengths_make_no_handwritten_parser_raise() -> None:
+    plain = PutRequest(key=b"k", value=b"v")
+    only_put = TxnRequest(success=[RequestOp(request_put=plain)])
+    compare = Compare(key=b"k", target=Compare.MOD, mod_revision=1)
+    for request in plain, only_put, TxnRequest(compare=[compare], success=only_put.success):
+        for message in with_huge_lengths(request.SerializeToString()):
+            plain_requests(message)
+            for outer in with_huge_lengths(b"\x12\0"):
+                assert not has_too_many_fields(outer + message, MAX_TXN_OPS)
+
+
+def test_flood_of_operations_cannot_hide_behind_an_unknown_group() -> None:
+    flood = TxnRequest(success=[txn(*[RequestOp()] * 200)]).SerializeToString()
+    message = flood + b"\x7b\x12\x0b" + b"\xff" * 11 + b"\x7c"
+    assert TxnRequest.FromString(message).success
+    assert has_too_many_fields(message, MAX_TXN_OPS)

@@ -6,6 +6,7 @@ from rusd.backup.records import RecordBatch
 from rusd.backup.schema import SchemaError
 from rusd.mvcc.store.encoding import REVISION_STRUCT
 from rusd.pb.kv_pb2 import KeyValue
+from tests.fuzz.lengths import with_huge_lengths
 
 
 def test_numeric_fields_match_protobuf_or_are_empty() -> None:
@@ -48,3 +49,12 @@ def test_numeric_fields_of_tombstone_are_zero() -> None:
     value = KeyValue(key=b"k").SerializeToString()
     assert RecordBatch([row], [True], [value]).numeric_fields() == [(0, 0, 0)]
     assert RecordBatch([row], [False], [value]).numeric_fields() == []
+
+
+def test_huge_length_is_left_to_protobuf() -> None:
+    kv = KeyValue(key=b"k", create_revision=5, mod_revision=5, version=1, value=b"v", lease=7)
+    for value in with_huge_lengths(kv.SerializeToString()):
+        records = RecordBatch([REVISION_STRUCT.pack(5, 0)], [False], [value])
+        for found in records.numeric_fields():
+            (read,) = records.parse()
+            assert found == (read.create_revision, read.version, read.lease)
