@@ -13,7 +13,7 @@ from functools import partial
 from typing import Final
 
 from rusd.maintenance.compactor import Compactor
-from rusd.mvcc.store.errors import BackendError, KeyspaceError
+from rusd.mvcc.store.errors import BackendError, CompactedError, KeyspaceError
 from rusd.mvcc.store.hashing import HashResult, hash_history, hash_keys
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.node.linearizable_read import UNCONFIRMED_READ_ERRORS, ReadIndexBatcher
@@ -111,7 +111,10 @@ class CorruptionChecker:
         Read replicas are not compared with, so they can neither delay nor prevent a start.
         """
         for _ in range(_INITIAL_CHECK_ATTEMPTS if self._role.has_complete_copy else 0):
-            own = await self._local_hash(0)
+            try:
+                own = await self._local_hash(0)
+            except CompactedError:
+                continue
             peer_hashes = await self._peer_hashes(own, skipped=self._read_replica_ids())
             if peer_hashes:
                 differing = sum(each != own.hash for each in peer_hashes.values())

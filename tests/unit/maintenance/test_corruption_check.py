@@ -3,6 +3,7 @@
 Each test has its own cluster, because the corruption is permanent.
 """
 
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -14,8 +15,12 @@ from rusd.maintenance.corruption_check import (
     find_corrupt_members,
 )
 from rusd.mvcc.store.backend import scan
+from rusd.mvcc.store.hashing import HashResult, hash_keys
+from rusd.mvcc.store.keyspace import Keyspace
 from rusd.pb.rpc_pb2 import CORRUPT, AlarmMember, AlarmRequest, AlarmResponse, CompactionRequest
 from rusd.runtime.log import Logger
+from rusd.runtime.steps import Steps
+from rusd.runtime.tasks import BackgroundTasks
 from rusd.statemachine.alarms import CorruptError
 from rusd.statemachine.entry import RequestKind
 from tests.support.inprocess_cluster import ClusterMember, InProcessCluster, inprocess_cluster
@@ -157,3 +162,26 @@ def test_read_replicas_are_checked_but_are_no_part_of_the_hash_quorum() -> None:
     assert find_corrupt_members({1: 7, 2: 7, 3: 8}, 6, replicas) == [3]
     assert find_corrupt_members({1: 7, 2: 7, 3: 8, 4: 8, 5: 8, 6: 8}, 6, replicas) == [3, 4, 5, 6]
     assert find_corrupt_members({1: 7, 4: 8, 5: 8}, 4, replicas) == [UNKNOWN_MEMBER_ID]
+
+
+@pytest.mark.parametrize("is_corrupt", [False, True])
+@pytest.mark.medium
+async def test_initial_check_is_repeated_after_a_compaction_between_its_hashes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_corrupt: bool
+) -> None:
+    async def write_and_compact() -> None:
+        await cluster[1].write(b"later")
+        await compact(cluster, cluster[1].keyspace.revision)
+
+    def hash_after_compaction(keyspace: Keyspace, revision: int) -> Steps[HashResult]:
+        monkeypatch.undo()
+        yield from BackgroundTasks().run(write_and_compact)
+        return (yield from hash_keys(keyspace, revision))
+
+    async with inprocess_cluster(tmp_path) as cluster:
+        checks = await fill_and_get_checkers(cluster)
+        if is_corrupt:
+            flip_stored_bit(cluster[2])
+        monkeypatch.setattr("rusd.maintenance.corruption_check.hash_keys", hash_after_compaction)
+        with pytest.raises(HashMismatchWithPeersError) if is_corrupt else nullcontext():
+            await checks[1].check_before_serving()
