@@ -21,6 +21,7 @@ from rusd.pb.rpc_pb2 import Member, MemberListResponse, ResponseHeader
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import PeerMethod
 from rusd.peers.transport import PeerTransport
+from rusd.raft.message import NO_MEMBER
 from rusd.statemachine.ids import LearnerOrigin, generate_learner_id, member_id
 from rusd.statemachine.membership import (
     LastVoterError,
@@ -324,6 +325,8 @@ class MembershipChanger:
     async def _propose_change(
         self, action: MemberAction, member: Member, max_learners: int = 0
     ) -> list[Member]:
+        if member.ID == NO_MEMBER:
+            raise MemberNotFoundError  # the leader would drop a forwarded one without a response
         change = MemberChange(action, member, max_learners or self._max_learners)
         try:
             async with asyncio.timeout(self._timeout_s), self._change_lock:

@@ -385,6 +385,9 @@ class Consensus:
             if membership.local_id != member.ID
         }
         self.peers.update_members(others, membership.removed)
+        for transfers in self.snapshot_sender.transfers, self.snapshot_receiver.transfers:
+            for removed in transfers.keys() & membership.removed:
+                del transfers[removed]
 
     def _on_feature_level_change(self) -> None:
         """Requires peers to support the cluster's feature level."""
