@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from rusd.raft import quorum
@@ -76,13 +76,6 @@ class Leader:
         self.progress: dict[int, Progress] = {}
         self._peers: list[tuple[int, Progress]] = []
         self._update_progress_map(core.log.last_index + 1, recent_active=False)
-        self._handlers: dict[int, Callable[[Message], None]] = {
-            MessageKind.APPEND_REPLY: self._on_append_reply,
-            MessageKind.HEARTBEAT_REPLY: self._on_heartbeat_reply,
-            MessageKind.PROPOSE: self._on_propose,
-            MessageKind.READ_INDEX: self._on_read_index,
-            MessageKind.TRANSFER_LEADER: self._on_transfer_leader,
-        }
 
     def begin_term(self) -> None:
         """Appends the term's first entry: an EPOCH entry, whose random ID identifies the entries
@@ -154,9 +147,17 @@ class Leader:
 
     def step(self, message: Message) -> None:
         """Handles a reply of the current term, or a request that a follower has forwarded."""
-        handler = self._handlers.get(message.kind)
-        if handler is not None:
-            handler(message)
+        kind = message.kind
+        if kind == MessageKind.APPEND_REPLY:
+            self._on_append_reply(message)
+        elif kind == MessageKind.HEARTBEAT_REPLY:
+            self._on_heartbeat_reply(message)
+        elif kind == MessageKind.PROPOSE:
+            self._on_propose(message)
+        elif kind == MessageKind.READ_INDEX:
+            self._on_read_index(message)
+        elif kind == MessageKind.TRANSFER_LEADER:
+            self._on_transfer_leader(message)
 
     def _on_append_reply(self, message: Message) -> None:
         progress = self.progress.get(message.sender)

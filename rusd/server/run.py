@@ -27,6 +27,7 @@ from rusd.membership.startup import StartupHooks
 from rusd.node.environment import REAL_ENVIRONMENT, Environment, configure_grpc
 from rusd.node.error_reporter import advice_fields, is_corruption
 from rusd.node.errors import BootstrapError, CorruptDataDirError, DivergedError
+from rusd.runtime.cycle_collector import COLLECTION_INTERVAL_S, CycleCollector
 from rusd.runtime.fd_limit import raise_limit
 from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import log_loop_exceptions, log_warnings
@@ -34,6 +35,7 @@ from rusd.runtime.memory_plan import limit_memory, plan_memory
 from rusd.runtime.sd_notify import READY, STOPPING, sd_notify
 from rusd.runtime.signals import ignore_sighup, stop_on_signals
 from rusd.runtime.syscalls import private_files
+from rusd.runtime.tasks import PeriodicTask
 from rusd.server.extension import Extension
 from rusd.server.listeners import Listeners, StartupListeners, create_tracer, listen_for_peers
 from rusd.server.member import Member, ShutdownCallbacks
@@ -238,6 +240,9 @@ async def _serve(
             member.start()
             await listeners.listen_for_peers_and_metrics()
             _tune_process()
+            collections = PeriodicTask(COLLECTION_INTERVAL_S, CycleCollector().collect)
+            collections.start()
+            opened.callback(collections.stop)
             await _serve_clients(member, listeners, startup_listeners, stopped, on_ready, log)
             reason = await stopped
             failed = isinstance(reason, Exception)
@@ -357,10 +362,12 @@ def _log_start(config: Config, log: Logger) -> None:
 
 
 def _tune_garbage_collector() -> None:
-    """Freezes the objects that live as long as the process, and makes collections rare."""
+    """Freezes the objects that live as long as the process, and leaves the collection of other old
+    ones to `CycleCollector`.
+    """
     gc.collect()
     gc.freeze()
-    gc.set_threshold(50_000, 50, 1000)
+    gc.set_threshold(50_000, 1 << 30)
 
 
 def _shorten_gil_switch_interval() -> None:

@@ -1,0 +1,44 @@
+"""Young cycles are collected at once, and old ones when the process has grown."""
+
+import gc
+import weakref
+from collections.abc import Iterator
+
+import pytest
+
+from rusd.runtime.cycle_collector import CycleCollector
+from rusd.runtime.memory_plan import plan_memory
+
+
+class Cycle:
+    def __init__(self) -> None:
+        self.itself = self
+
+
+@pytest.fixture(autouse=True)
+def no_automatic_collection() -> Iterator[None]:
+    gc.disable()
+    yield
+    gc.enable()
+
+
+def test_young_cycle_is_collected_without_growth() -> None:
+    garbage = weakref.ref(Cycle())
+    CycleCollector(lambda: 1).collect()
+    assert garbage() is None
+
+
+def test_old_cycle_is_collected_at_twice_the_size_or_half_the_free_memory() -> None:
+    percent = 10
+    collector = CycleCollector(lambda: plan_memory().total_bytes * percent // 100)
+    for below, above in (19, 21), (41, 60), (79, 110), (113, 114):
+        cycle = Cycle()
+        garbage = weakref.ref(cycle)
+        collector.collect()
+        del cycle
+        percent = below
+        collector.collect()
+        assert garbage() is not None
+        percent = above
+        collector.collect()
+        assert garbage() is None
