@@ -15,7 +15,7 @@ from rusd.api.method_permissions import Access
 from rusd.api.rpc import Audit, Rpc, Streaming
 from rusd.wire.grpc import Code, Status
 from rusd.wire.inprocess import InProcessChannel
-from rusd.wire.service import ServerStream, StreamHandler
+from rusd.wire.service import ServerStream, StreamHandler, UnaryClient
 
 M = TypeVar("M", bound=Message)
 
@@ -29,6 +29,16 @@ _NO_MESSAGE: Final = Status(
 SendResponse = Callable[[Message], Coroutine[Any, Any, None]]
 AsyncHandler = Callable[[LocalClient, M, SendResponse], Coroutine[Any, Any, None]]
 BoundHandler = Callable[[], Coroutine[Any, Any, None]]
+
+
+def cancel_with_call(task: "asyncio.Task[None]", client: UnaryClient, tag: int) -> None:
+    """Cancels the task that serves a unary call, and fails the call, if its client gives up."""
+
+    def cancel() -> None:
+        if task is not asyncio.current_task() and task.cancel():
+            client.fail(tag, errors.CANCELED)
+
+    client.call_on_cancel(tag, cancel)
 
 
 class HandlerTasks:
@@ -92,6 +102,11 @@ class _CallTask:
             self._finish(errors.MALFORMED_REQUEST)
         else:
             self._task = asyncio.get_running_loop().create_task(self._run(bound_handler))
+            self._task.add_done_callback(self._forget_task)
+
+    def _forget_task(self, _task: object) -> None:
+        """Breaks the cycle with a task that was cancelled before it could start."""
+        self._task = None
 
     def half_closed(self) -> None:
         if self._task is None:

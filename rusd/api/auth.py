@@ -5,17 +5,17 @@ A password is hashed before it is proposed, and only if the caller may set it.
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from functools import partial
 from hashlib import sha256
 from typing import Any, Final, TypeVar
 
 from google.protobuf.message import Message
 
 from rusd.api import errors
-from rusd.api.decode import parse_calls
+from rusd.api.async_handlers import cancel_with_call
+from rusd.api.batch import BatchHandler, each_request
 from rusd.api.method_permissions import Access
 from rusd.api.pipeline import Call, Pipeline, Read
-from rusd.api.rpc import Audit, BatchHandler, Rpc
+from rusd.api.rpc import Audit, Rpc
 from rusd.auth.errors import (
     AuthError,
     AuthFailedError,
@@ -31,7 +31,7 @@ from rusd.node.role import RoleAvailability
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import BackgroundTasks
-from rusd.statemachine.apply_auth import AUTH_PARSERS, AuthApplier
+from rusd.statemachine.apply_auth import AuthApplier
 from rusd.statemachine.entry import RequestKind
 from rusd.wire.address import client_network
 from rusd.wire.grpc import Code, Status
@@ -72,7 +72,7 @@ class AuthService:
             return Rpc(_SERVICE + name, handler, Access.PER_REQUEST, Audit.ALL, route)
 
         read = self._read_rpc
-        propose = self._proposing_handler
+        propose = self._pipeline.proposing
         with_hashing = self._password_hashing_handler
         login = with_hashing(rpc.AuthenticateRequest.FromString, self._authenticate)
         add_user = with_hashing(rpc.AuthUserAddRequest.FromString, self._user_add)
@@ -104,17 +104,6 @@ class AuthService:
             change("UserChangePassword", change_password, "auth/user/changepw"),
             Rpc(_SERVICE + "Authenticate", login, Access.PUBLIC, Audit.ALL, "auth/authenticate"),
         ]
-
-    def _proposing_handler(self, kind: RequestKind) -> BatchHandler:
-        """Returns an RPC handler that proposes each request to Raft unmodified, as a log entry of
-        type `kind`.
-        """
-
-        def handle(calls: list[UnaryCall]) -> None:
-            for connection, stream, message, request in parse_calls(calls, AUTH_PARSERS[kind]):
-                self._proposer.propose(kind, message, request, connection, stream)
-
-        return handle
 
     # Reads.
 
@@ -192,16 +181,11 @@ class AuthService:
                 caller.fail(tag, errors.INTERNAL)
                 raise
 
-        def cancel(task: asyncio.Task[None], caller: Responder, tag: int) -> None:
-            if not task.done() and task is not asyncio.current_task() and task.cancel():
-                caller.fail(tag, errors.CANCELED)
+        def handle(call: UnaryCall, request: _Request) -> None:
+            client, tag, _, _ = call
+            cancel_with_call(self._tasks.start(run(client, tag, request)), client, tag)
 
-        def handle(calls: list[UnaryCall]) -> None:
-            for connection, stream, _, request in parse_calls(calls, parse):
-                task = self._tasks.start(run(connection, stream, request))
-                connection.call_on_cancel(stream, partial(cancel, task, connection, stream))
-
-        return handle
+        return each_request(parse, handle)
 
     async def _user_add(self, caller: Responder, tag: int, request: rpc.AuthUserAddRequest) -> None:
         request.hashedPassword = ""

@@ -20,7 +20,15 @@ from rusd.node.role import RoleAvailability
 from rusd.statemachine.apply_auth import AuthApplier
 from rusd.statemachine.authorizer import READ, Authorizer
 from rusd.wire.grpc import Code, Status
-from rusd.wire.service import ClientIdentity, RequestHeaders, ServerStream, UnaryCall, UnaryClient
+from rusd.wire.service import (
+    ClientIdentity,
+    Identify,
+    RequestHeaders,
+    ServerStream,
+    UnaryCall,
+    UnaryClient,
+    fail_on_bug,
+)
 
 _TOKEN_HEADER: Final = b"token"
 _AUTHORIZATION_HEADER: Final = b"authorization"
@@ -104,8 +112,7 @@ class StreamIdentity:
     @property
     def has_token(self) -> bool:
         """Whether the stream authenticates with a token rather than a client certificate."""
-        metadata = self._stream.head.metadata
-        return _TOKEN_HEADER in metadata or _AUTHORIZATION_HEADER in metadata
+        return _token_of(self._stream.head) is not None
 
 
 class Authenticator:
@@ -203,16 +210,24 @@ class Authenticator:
                 self._park(path, call, ahead.index)
             except AuthError as error:
                 connection.fail(stream, errors.status_of(error))
+            except Exception as bug:
+                fail_on_bug(call, bug)
             else:
-                caller = AuthenticatedClient(
-                    connection, identity, partial(self.identify_call, connection, head)
-                )
+                caller = AuthenticatedClient(connection, identity, self._repeater(head, identity))
                 last = None if identity is None else connection
                 last_head = head
                 # Guard: test_request_that_the_audit_log_cannot_see_takes_no_effect
                 if identity is not None or _admit_anonymous(call, errors.USER_EMPTY):
                     admitted.append((caller, stream, head, message))
         return admitted
+
+    def _repeater(self, head: RequestHeaders, identity: AuthIdentity | None) -> Identify | None:
+        """Returns a function that repeats `identify_call`. It does not keep the headers, because a
+        write can outlive its call.
+        """
+        if (token := _token_of(head)) is not None:
+            return partial(self._identify_token, token, head.path)
+        return None if identity is None else partial(self.store.identity, identity.user)
 
     def is_token_ahead(self, path: str, stream: ServerStream) -> bool:
         """Returns whether a stream's auth token was issued at a point in the Raft log that this
@@ -286,12 +301,11 @@ class Authenticator:
         Raises `InvalidAuthTokenError`, or `TokenAheadError` if this member has not yet applied the
         log entry that issued the token.
         """
-        metadata = head.metadata
-        token = metadata.get(_TOKEN_HEADER)
-        if token is None:
-            token = metadata.get(_AUTHORIZATION_HEADER)
-            if token is None:
-                return self._identify_certificate(connection, metadata)
+        if (token := _token_of(head)) is None:
+            return self._identify_certificate(connection, head.metadata)
+        return self._identify_token(token, head.path)
+
+    def _identify_token(self, token: bytes, path: bytes) -> AuthIdentity:
         now = self._now()
         # The listeners hear of a change only at the end of its log entry.
         if now >= self._token_cache_expires_at or self.store.has_unnotified_changes:
@@ -308,7 +322,7 @@ class Authenticator:
             if self._availability.are_passwords_outdated:
                 revision = identity.revision if tokens.signs_tokens else login_revision(text)
                 login = AuthIdentity(identity.user, revision)
-                if not self._availability.accepts_token(login, head.path):
+                if not self._availability.accepts_token(login, path):
                     raise InvalidAuthTokenError
             else:
                 self._token_cache.add(token, identity)
@@ -324,7 +338,7 @@ class Authenticator:
 
     def has_invalid_token(self, connection: ClientIdentity, head: RequestHeaders) -> bool:
         """Returns whether auth is enabled and this member does not know a call's token."""
-        has_token = _TOKEN_HEADER in head.metadata or _AUTHORIZATION_HEADER in head.metadata
+        has_token = _token_of(head) is not None
         return self.store.enabled and has_token and not self.user_of(connection, head)
 
     def _identify_certificate(
@@ -376,12 +390,19 @@ class Authenticator:
                 self._park(path, call, ahead.index)
             except AuthError as error:
                 connection.fail(stream, errors.status_of(error))
+            except Exception as bug:
+                fail_on_bug(call, bug)
             else:
                 if readable.covers(key_of(message), b""):
                     admitted.append(call)
                 else:
                     connection.fail(stream, errors.PERMISSION_DENIED)
         return admitted
+
+
+def _token_of(head: RequestHeaders) -> bytes | None:
+    token = head.metadata.get(_TOKEN_HEADER)
+    return head.metadata.get(_AUTHORIZATION_HEADER) if token is None else token
 
 
 def _admit_anonymous(call: UnaryCall, rejection: Status) -> bool:

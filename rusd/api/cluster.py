@@ -7,7 +7,8 @@ from typing import Any, Final, TypeVar
 from google.protobuf.message import Message
 
 from rusd.api import errors
-from rusd.api.decode import parse_calls
+from rusd.api.async_handlers import cancel_with_call
+from rusd.api.batch import BatchHandler, each_request
 from rusd.api.method_permissions import Access
 from rusd.api.pipeline import Call, Pipeline, Read
 from rusd.api.rpc import Audit, Rpc
@@ -94,7 +95,7 @@ class ClusterService:
         self,
         parse: Callable[[bytes], _Request],
         change: Callable[[_Request], Coroutine[Any, Any, Message]],
-    ) -> Callable[[list[UnaryCall]], None]:
+    ) -> BatchHandler:
         """Returns a handler that runs a membership change, and responds once it is applied."""
 
         async def response(caller: Responder, tag: int, request: _Request) -> None:
@@ -106,11 +107,11 @@ class ClusterService:
             else:
                 caller.reply(tag, self._encode(response))
 
-        def handle(calls: list[UnaryCall]) -> None:
-            for connection, stream, _, request in parse_calls(calls, parse):
-                self._tasks.start(response(connection, stream, request))
+        def handle(call: UnaryCall, request: _Request) -> None:
+            client, tag, _, _ = call
+            cancel_with_call(self._tasks.start(response(client, tag, request)), client, tag)
 
-        return handle
+        return each_request(parse, handle)
 
     async def _add_member(self, request: rpc.MemberAddRequest) -> rpc.MemberAddResponse:
         member, members = await self._reconfiguration.add(request.peerURLs, request.isLearner)

@@ -5,10 +5,9 @@ Each waiter's key is the name, a slash, and its lease ID in hexadecimal.
 """
 
 import asyncio
-from contextlib import suppress
 from typing import Final, NamedTuple
 
-from rusd.api.local_client import LocalCallError, LocalClient, wait_for_event
+from rusd.api.local_client import LocalCallError, LocalClient, parse_response, wait_for_event
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.kv_pb2 import Event, KeyValue
 
@@ -71,24 +70,10 @@ async def enqueue_waiter(client: LocalClient, name: bytes, lease: int, value: by
     `LocalCallError`.
     """
     lease = lease or await client.grant_lease(_DEFAULT_LEASE_TTL_S)
-    writing = asyncio.ensure_future(_write_waiter_key(client, name, lease, value))
-    try:
-        await asyncio.wait((writing,))  # Python 3.14's `shield` would log a late error
-        return writing.result()
-    except asyncio.CancelledError:
-        waiter = await writing
-        if waiter.existing_kv is None:
-            await client.delete(waiter.key)
-        raise
-
-
-async def _write_waiter_key(
-    client: LocalClient, name: bytes, lease: int, value: bytes
-) -> LockWaiter:
     prefix = queue_prefix(name)
     key = prefix + b"%x" % lease
     get_owner = rpc.RequestOp(request_range=oldest_key_request(prefix))
-    response = await client.txn(
+    writing = client.start_txn(
         rpc.TxnRequest(
             compare=[create_revision_equals(key, 0)],
             success=[
@@ -98,6 +83,14 @@ async def _write_waiter_key(
             failure=[rpc.RequestOp(request_range=rpc.RangeRequest(key=key)), get_owner],
         )
     )
+    try:
+        await asyncio.wait((writing,))  # unlike `await writing`, this never cancels it
+    except asyncio.CancelledError:
+        client.abandon_call()
+        if parse_response(await writing, rpc.TxnResponse).succeeded:
+            await client.clean_up(key)
+        raise
+    response = parse_response(writing.result(), rpc.TxnResponse)
     existing_kv = None if response.succeeded else response.responses[0].response_range.kvs[0]
     revision = existing_kv.create_revision if existing_kv is not None else response.header.revision
     owner = response.responses[1].response_range.kvs
@@ -127,8 +120,7 @@ async def wait_until_first(client: LocalClient, waiter: LockWaiter) -> rpc.Respo
             ]
             await wait_for_event(client, Event.DELETE, *watches)
     except (LocalCallError, asyncio.CancelledError):
-        with suppress(LocalCallError):
-            await client.delete(waiter.key)
+        await client.clean_up(waiter.key)
         raise
 
 

@@ -1,6 +1,6 @@
 """The Election service: the client with the oldest key under an election's name is its leader."""
 
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from typing import Final
 
 from rusd.api.async_handlers import HandlerTasks, SendResponse
@@ -53,8 +53,7 @@ class ElectionService:
             try:
                 await _put_leader_value(client, leader, request.value)
             except LocalCallError:
-                with suppress(LocalCallError):
-                    await client.delete(waiter.key)
+                await client.clean_up(waiter.key)
                 raise
         if await wait_until_first(client, waiter) is None:
             # etcd's concurrency package omits this check, and reports a leader whose lease has

@@ -7,7 +7,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from rusd.api import errors
-from rusd.api.decode import parse_calls
+from rusd.api.batch import each_request
 from rusd.api.method_permissions import Access
 from rusd.api.rpc import Audit, Rpc, Streaming
 from rusd.pb.health_pb2 import HealthCheckRequest, HealthCheckResponse
@@ -33,20 +33,20 @@ class HealthService:
 
     def rpcs(self) -> list[Rpc]:
         """Returns the service's RPCs."""
+        check = each_request(HealthCheckRequest.FromString, self._check)
         return [
-            Rpc(_SERVICE + "Check", self.check, Access.PUBLIC, Audit.DENIALS),
+            Rpc(_SERVICE + "Check", check, Access.PUBLIC, Audit.DENIALS),
             Rpc(
                 _SERVICE + "Watch", Streaming(self._open_watch_stream), Access.PUBLIC, Audit.DENIALS
             ),
         ]
 
-    def check(self, calls: list[UnaryCall]) -> None:
-        """Handles Check calls. Any service name other than "" fails with NOT_FOUND."""
-        for connection, stream, _, request in parse_calls(calls, HealthCheckRequest.FromString):
-            if request.service:
-                connection.fail(stream, _UNKNOWN_SERVICE)
-            else:
-                connection.reply(stream, _encode_response(self.status))
+    def _check(self, call: UnaryCall, request: HealthCheckRequest) -> None:
+        client, tag, _, _ = call
+        if request.service:
+            client.fail(tag, _UNKNOWN_SERVICE)
+        else:
+            client.reply(tag, _encode_response(self.status))
 
     def set_not_serving(self) -> None:
         """Changes the status to NOT_SERVING, and notifies the watching clients."""

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
 from typing import Final
-from weakref import WeakSet
+from weakref import WeakSet, ref
 
 from google.protobuf.message import DecodeError
 
@@ -102,7 +102,7 @@ class AdmissionInterceptor:
         self._membership = membership
         self._authenticator = authenticator
         self._reads = reads
-        self._catching_up_streams: set[_PendingStream] = set()
+        self._catching_up_streams: WeakSet[_PendingStream] = WeakSet()
         """Streams that wait for this member to apply the log entries that issued their auth tokens.
         Afterwards they move to `_pending_streams`, from which they are admitted.
         """
@@ -220,19 +220,21 @@ class AdmissionInterceptor:
             partial(self._admit_stream, method, _TokenCatchUp.DONE, stream),
             partial(self._admit_stream, method, _TokenCatchUp.ABANDONED, stream),
         )
-
-        def caught_up(error: Exception | None) -> None:
-            self._catching_up_streams.discard(pending)
-            if error is not None:
-                self._loop.call_soon(pending.abandon)
-                return
-            if not self._pending_streams:
-                self._loop.call_soon(self._retry_next_pending_stream)
-            self._pending_streams.add(pending)
-
         self._catching_up_streams.add(pending)
-        self._reads.wait(ReadScope.CLUSTER, caught_up)
+        # Weakly, because the stream may end long before the barrier does.
+        self._reads.wait(ReadScope.CLUSTER, partial(self._on_caught_up, ref(pending)))
         return pending
+
+    def _on_caught_up(self, reference: "ref[_PendingStream]", error: Exception | None) -> None:
+        if (pending := reference()) is None:
+            return
+        self._catching_up_streams.discard(pending)
+        if error is not None:
+            self._loop.call_soon(pending.abandon)
+            return
+        if not self._pending_streams:
+            self._loop.call_soon(self._retry_next_pending_stream)
+        self._pending_streams.add(pending)
 
     def _hold(self, admit: Callable[[], None], reject: Callable[[], None]) -> None:
         """Holds a call that the role does not allow yet. Go's client would not retry a write."""

@@ -5,12 +5,13 @@ waiting. The shortcuts are point gets, and writes whose cost does not depend on 
 """
 
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from google.protobuf.message import DecodeError
 
 from rusd.api import errors
-from rusd.api.decode import parse_calls
+from rusd.api.batch import each_request, handle_each
 from rusd.api.method_permissions import Access
 from rusd.api.pipeline import Call, Pipeline, Read
 from rusd.api.point_get import PointGets
@@ -49,6 +50,7 @@ from rusd.wire.memory_budget import (
 from rusd.wire.service import (
     Responder,
     UnaryCall,
+    fail_on_bug,
 )
 
 _SERVICE: Final = "/etcdserverpb.KV/"
@@ -94,28 +96,28 @@ class KVService:
 
     def rpcs(self) -> list[Rpc]:
         """Returns the service's RPCs."""
+        compact = each_request(CompactionRequest.FromString, self._compact)
         return [
             Rpc(_SERVICE + "Range", self.range, Access.DEFERRED_READ, Audit.DENIALS, "kv/range"),
             Rpc(_SERVICE + "RangeStream", self._range_stream, Access.PER_REQUEST, Audit.DENIALS),
             Rpc(_SERVICE + "Put", self.put, Access.PER_REQUEST, Audit.ALL, "kv/put"),
             Rpc(
                 _SERVICE + "DeleteRange",
-                self.delete_range,
+                each_request(DeleteRangeRequest.FromString, self._delete_range),
                 Access.PER_REQUEST,
                 Audit.ALL,
                 "kv/deleterange",
             ),
             Rpc(_SERVICE + "Txn", self.txn, Access.PER_REQUEST, Audit.ALL, "kv/txn"),
-            Rpc(_SERVICE + "Compact", self.compact, Access.PER_REQUEST, Audit.ALL, "kv/compaction"),
+            Rpc(_SERVICE + "Compact", compact, Access.PER_REQUEST, Audit.ALL, "kv/compaction"),
         ]
 
     # Reads. Each sees the keyspace as of its first step, and yields about every millisecond.
 
     def range(self, calls: list[UnaryCall]) -> None:
         """Serves Range calls."""
-        other_calls = self._point_gets.serve(calls)
-        for call in other_calls:
-            self._pipeline.read(self._range, call)
+        if other_calls := self._point_gets.serve(calls):
+            handle_each(partial(self._pipeline.read, self._range), other_calls)
 
     def _execute_range(self, call: Call[RangeRequest]) -> Steps[bytes]:
         header = self._pipeline.header()
@@ -133,54 +135,55 @@ class KVService:
 
     def put(self, calls: list[UnaryCall]) -> None:
         """Validates and proposes Put calls."""
-        for call in calls:
-            client, tag, _, message = call
+        for call in calls:  # not `handle_each`, whose indirect call mypyc cannot optimize
             try:
-                request = parse_put(message)
-            except DecodeError:
-                client.fail(tag, errors.MALFORMED_REQUEST)
-                continue
-            error = None if isinstance(request, PlainPut) else check_put(request)
-            if error is not None:
-                client.fail(tag, error)
-            elif len(message) > self._max_request_bytes:
-                client.fail(tag, errors.REQUEST_TOO_LARGE)
-            elif isinstance(request, PlainPut) or not (request.prev_kv or request.ignore_value):
-                self._proposer.propose(RequestKind.PUT, message, request, client, tag)
-            else:
-                self._pipeline.write(RequestKind.PUT, call, request)
+                self._put(call)
+            except Exception as bug:
+                fail_on_bug(call, bug)
         self._proposer.flush()
 
-    def delete_range(self, calls: list[UnaryCall]) -> None:
-        """Validates and proposes DeleteRange calls."""
-        for call in calls:
-            client, tag, _, message = call
-            try:
-                request = DeleteRangeRequest.FromString(message)
-            except DecodeError:
-                client.fail(tag, errors.MALFORMED_REQUEST)
-                continue
-            if (error := check_delete_range(request)) is not None:
-                client.fail(tag, error)
-            elif len(message) > self._max_request_bytes:
-                client.fail(tag, errors.REQUEST_TOO_LARGE)
-            else:
-                self._pipeline.write(RequestKind.DELETE_RANGE, call, request)
+    def _put(self, call: UnaryCall) -> None:
+        client, tag, _, message = call
+        try:
+            request = parse_put(message)
+        except DecodeError:
+            client.fail(tag, errors.MALFORMED_REQUEST)
+            return
+        error = None if isinstance(request, PlainPut) else check_put(request)
+        if error is not None:
+            client.fail(tag, error)
+        elif len(message) > self._max_request_bytes:
+            client.fail(tag, errors.REQUEST_TOO_LARGE)
+        elif isinstance(request, PlainPut) or not (request.prev_kv or request.ignore_value):
+            self._proposer.propose(RequestKind.PUT, message, request, client, tag)
+        else:
+            self._pipeline.write(RequestKind.PUT, call, request)
+
+    def _delete_range(self, call: UnaryCall, request: DeleteRangeRequest) -> None:
+        client, tag, _, message = call
+        if (error := check_delete_range(request)) is not None:
+            client.fail(tag, error)
+        elif len(message) > self._max_request_bytes:
+            client.fail(tag, errors.REQUEST_TOO_LARGE)
+        else:
+            self._pipeline.write(RequestKind.DELETE_RANGE, call, request)
 
     def txn(self, calls: list[UnaryCall]) -> None:
         """Validates Txn calls, serves the read-only ones locally, and proposes the others."""
-        for call in calls:
-            client, tag, _, message = call
-            shortcut = parse_fast_path_txn(message, self._max_txn_ops)
-            if shortcut is None:
-                self._general_txn(call)
-            elif len(message) > self._max_request_bytes:
-                client.fail(tag, errors.REQUEST_TOO_LARGE)
-            elif isinstance(shortcut, CompareAndPut) and self._has_costly_read(shortcut, message):
-                self._pipeline.write(RequestKind.TXN, call, shortcut)
-            else:
-                self._proposer.propose(RequestKind.TXN, message, shortcut, client, tag)
+        handle_each(self._txn, calls)
         self._proposer.flush()
+
+    def _txn(self, call: UnaryCall) -> None:
+        client, tag, _, message = call
+        shortcut = parse_fast_path_txn(message, self._max_txn_ops)
+        if shortcut is None:
+            self._general_txn(call)
+        elif len(message) > self._max_request_bytes:
+            client.fail(tag, errors.REQUEST_TOO_LARGE)
+        elif isinstance(shortcut, CompareAndPut) and self._has_costly_read(shortcut, message):
+            self._pipeline.write(RequestKind.TXN, call, shortcut)
+        else:
+            self._proposer.propose(RequestKind.TXN, message, shortcut, client, tag)
 
     def _has_costly_read(self, txn: CompareAndPut, message: bytes) -> bool:
         """Returns whether the value that a failed compare returns needs memory or the disk."""
@@ -206,13 +209,13 @@ class KVService:
         else:
             self._pipeline.write(RequestKind.TXN, call, plan)
 
-    def compact(self, calls: list[UnaryCall]) -> None:
-        """Proposes Compact calls. With `physical`, the response waits for physical compaction."""
-        for client, tag, message, request in parse_calls(calls, CompactionRequest.FromString):
-            caller: Responder = client
-            if request.physical:
-                caller = _PhysicalCompactionWaiter(client, self._compactor)
-            self._proposer.propose(RequestKind.COMPACT, message, request, caller, tag)
+    def _compact(self, call: UnaryCall, request: CompactionRequest) -> None:
+        """Proposes a compaction. With `physical`, the response waits for physical compaction."""
+        client, tag, _, message = call
+        caller: Responder = client
+        if request.physical:
+            caller = _PhysicalCompactionWaiter(client, self._compactor)
+        self._proposer.propose(RequestKind.COMPACT, message, request, caller, tag)
 
 
 def _scope_of(call: Call[RangeRequest] | Call[TxnPlan]) -> ReadScope | None:

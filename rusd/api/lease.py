@@ -9,15 +9,15 @@ from google.protobuf.message import DecodeError
 
 from rusd.api import errors
 from rusd.api.authenticator import StreamIdentity
-from rusd.api.decode import parse_calls
+from rusd.api.batch import each_request
 from rusd.api.method_permissions import Access
-from rusd.api.pipeline import Call, Pipeline, Read
+from rusd.api.pipeline import Call, Pipeline, Read, RejectedError
 from rusd.api.rpc import Audit, Rpc, Streaming
 from rusd.auth.errors import AuthError, PermissionDeniedError
 from rusd.mvcc.store.encoding import signed_varint
 from rusd.mvcc.store.errors import ResponseTooLargeError
 from rusd.node.lease_expiry import LeaseExpirer
-from rusd.node.lease_renewal import time_to_live
+from rusd.node.lease_renewal import LeaseRenewer, time_to_live
 from rusd.node.proposer import Proposer
 from rusd.node.role import PrimaryLeases
 from rusd.pb.rpc_pb2 import (
@@ -60,7 +60,8 @@ class LeaseService:
     def __init__(
         self,
         proposer: Proposer,
-        renewer: PrimaryLeases,
+        renewer: LeaseRenewer,
+        primary: PrimaryLeases,
         lessor: Lessor,
         expirer: LeaseExpirer,
         min_ttl: int,
@@ -75,6 +76,7 @@ class LeaseService:
         self.lessor = lessor
         self.expirer = expirer
         self.renewer = renewer
+        self._primary = primary
         self._keyspace = pipeline.keyspace
         self.reads = pipeline.barrier
         self._proposer = proposer
@@ -107,11 +109,12 @@ class LeaseService:
             parse=LeaseLeasesRequest.FromString,
             execute=self._list_leases,
         )
+        grant = each_request(LeaseGrantRequest.FromString, self._grant)
         return [
-            Rpc(_SERVICE + "LeaseGrant", self.grant, Access.ANY_USER, Audit.ALL, "lease/grant"),
+            Rpc(_SERVICE + "LeaseGrant", grant, Access.ANY_USER, Audit.ALL, "lease/grant"),
             Rpc(
                 _SERVICE + "LeaseRevoke",
-                self.revoke,
+                each_request(LeaseRevokeRequest.FromString, self._revoke),
                 Access.PER_REQUEST,
                 Audit.ALL,
                 "lease/revoke",
@@ -146,33 +149,26 @@ class LeaseService:
         """Returns the encoded response header at the current revision."""
         return self._headers.encode(self._keyspace.revision)
 
-    def grant(self, calls: list[UnaryCall]) -> None:
-        """Proposes LeaseGrant calls, with a random lease ID if the client chose none."""
-        for connection, stream, message, request in parse_calls(
-            calls, LeaseGrantRequest.FromString
-        ):
-            # Every member must grant the same lease, so ID and TTL are fixed before proposing.
-            ttl = max(request.TTL, self._min_ttl)
-            if not request.ID or ttl != request.TTL:
-                request.ID = request.ID or self._unused_lease_id()
-                request.TTL = ttl
-                message = request.SerializeToString()
-            self._proposer.propose(RequestKind.LEASE_GRANT, message, request, connection, stream)
+    def _grant(self, call: UnaryCall, request: LeaseGrantRequest) -> None:
+        """Proposes a lease, with a random ID if the client chose none."""
+        client, tag, _, message = call
+        # Every member must grant the same lease, so ID and TTL are fixed before proposing.
+        ttl = max(request.TTL, self._min_ttl)
+        if not request.ID or ttl != request.TTL:
+            request.ID = request.ID or self._unused_lease_id()
+            request.TTL = ttl
+            message = request.SerializeToString()
+        self._proposer.propose(RequestKind.LEASE_GRANT, message, request, client, tag)
 
     def _unused_lease_id(self) -> int:
         while (lease := _random_bits(63)) == 0 or lease in self.lessor:
             pass
         return lease
 
-    def revoke(self, calls: list[UnaryCall]) -> None:
-        """Proposes LeaseRevoke calls."""
-        for connection, stream, message, request in parse_calls(
-            calls, LeaseRevokeRequest.FromString
-        ):
-            keys = len(self.lessor.get(request.ID).keys) if request.ID in self.lessor else 0
-            self._proposer.propose(
-                RequestKind.LEASE_REVOKE, message, request, connection, stream, keys
-            )
+    def _revoke(self, call: UnaryCall, request: LeaseRevokeRequest) -> None:
+        client, tag, _, message = call
+        keys = len(self.lessor.get(request.ID).keys) if request.ID in self.lessor else 0
+        self._proposer.propose(RequestKind.LEASE_REVOKE, message, request, client, tag, keys)
 
     def _time_to_live(self, call: Call[LeaseTimeToLiveRequest]) -> Steps[LeaseTimeToLiveResponse]:
         """Returns the remaining TTL according to the leader."""
@@ -185,7 +181,7 @@ class LeaseService:
         if self.reads.is_open:
             response = time_to_live(self.lessor, request)
         else:
-            query = partial(self.renewer.time_to_live, request)
+            query = partial(self._primary.time_to_live, request)
             response = yield from self._pipeline.run(call, query)
         if self.auth_store.enabled and response.keys:
             yield from self.authorizer.check_lease_read(call.identity, [response.keys])
@@ -193,7 +189,7 @@ class LeaseService:
 
     def _list_leases(self, call: Call[LeaseLeasesRequest]) -> Steps[bytes]:
         """Returns a linearizable list of all lease IDs."""
-        ids = yield from self._pipeline.run(call, self.renewer.list_ids)
+        ids = yield from self._pipeline.run(call, self._primary.list_ids)
         if self.auth_store.enabled:
             yield from self.authorizer.check_lease_read(call.identity, self._attached_keys(ids))
         body = yield from _encode_lease_list(ids)
@@ -324,10 +320,8 @@ class KeepAliveStream:
         if self._auth_store.enabled and not self._may_renew(lease):
             return
         if not self._reads.is_open:
-            if (rejection := self._renewer.renewal_rejection) is not None:
-                self.finish(rejection)
-            elif self._begin_pending_renewal():
-                self._renewer.renew(lease, partial(self._on_renewed_by_leader, lease))
+            if self._begin_pending_renewal():
+                self._renewer.renew(lease, self)
             return
         try:
             found = self._expirer.renew(lease)
@@ -366,10 +360,11 @@ class KeepAliveStream:
             return False
         return True
 
-    def _on_renewed_by_leader(self, lease: int, ttl: int | Exception) -> None:
+    def on_renewed(self, lease: int, ttl: int | Exception, /) -> None:
+        """Implements `LeaseHolder`."""
         self._end_pending_renewal()
         if isinstance(ttl, Exception):
-            self.finish(errors.status_of(ttl))
+            self.finish(ttl.status if isinstance(ttl, RejectedError) else errors.status_of(ttl))
             return
         self._send_response(lease, ttl)
         self._finish_if_done()

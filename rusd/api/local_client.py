@@ -15,11 +15,13 @@ from rusd.api import errors
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.kv_pb2 import Event
 from rusd.wire.grpc import Status
-from rusd.wire.inprocess import InProcessChannel, InProcessPeer, InProcessStream
+from rusd.wire.inprocess import InProcessCall, InProcessChannel, InProcessPeer, InProcessStream
 from rusd.wire.service import RequestHeaders, ServerStream
 
 M = TypeVar("M", bound=Message)
 
+_TXN_PATH: Final = b"/etcdserverpb.KV/Txn"
+_DELETE_PATH: Final = b"/etcdserverpb.KV/DeleteRange"
 _MAX_QUEUED_RESPONSES: Final = 64
 """How many unread responses an in-process watch may queue before it applies backpressure to the
 Watch service.
@@ -42,9 +44,23 @@ class LocalClient:
         self._channel = channel
         self._metadata = stream.head.metadata
         self._origin = InProcessPeer(stream.connection.common_name, stream.connection.remote)
+        self._latest_call: InProcessCall | None = None
+
+    def abandon_call(self) -> None:
+        """Lets the call in progress fail, unless it is already in the log."""
+        if self._latest_call is not None:
+            self._latest_call.abandon()
 
     async def _call(self, path: bytes, request: Message, response_type: type[M]) -> M:
-        """Makes a unary call and returns its response."""
+        """Makes a unary call and returns its response. Cancellation abandons the call."""
+        try:
+            result = await self._start_call(path, request)
+        except asyncio.CancelledError:
+            self.abandon_call()
+            raise
+        return parse_response(result, response_type)
+
+    def _start_call(self, path: bytes, request: Message) -> asyncio.Future[bytes | Status]:
         future: asyncio.Future[bytes | Status] = asyncio.get_running_loop().create_future()
 
         def on_result(result: bytes | Status) -> None:
@@ -52,11 +68,9 @@ class LocalClient:
                 future.set_result(result)
 
         head = RequestHeaders(path, self._metadata)
-        self._channel.call(head, request.SerializeToString(), on_result, self._origin)
-        result = await future
-        if isinstance(result, Status):
-            raise LocalCallError(result.message)
-        return response_type.FromString(result)
+        message = request.SerializeToString()
+        self._latest_call = self._channel.call_unary(head, message, on_result, self._origin)
+        return future
 
     async def range(self, request: rpc.RangeRequest) -> rpc.RangeResponse:
         """Calls KV.Range."""
@@ -64,12 +78,20 @@ class LocalClient:
 
     async def txn(self, request: rpc.TxnRequest) -> rpc.TxnResponse:
         """Calls KV.Txn."""
-        return await self._call(b"/etcdserverpb.KV/Txn", request, rpc.TxnResponse)
+        return await self._call(_TXN_PATH, request, rpc.TxnResponse)
+
+    def start_txn(self, request: rpc.TxnRequest) -> asyncio.Future[bytes | Status]:
+        """Calls KV.Txn, and returns the future argument of `parse_response`."""
+        return self._start_call(_TXN_PATH, request)
 
     async def delete(self, key: bytes) -> rpc.DeleteRangeResponse:
         """Deletes a single key."""
         request = rpc.DeleteRangeRequest(key=key)
-        return await self._call(b"/etcdserverpb.KV/DeleteRange", request, rpc.DeleteRangeResponse)
+        return await self._call(_DELETE_PATH, request, rpc.DeleteRangeResponse)
+
+    async def clean_up(self, key: bytes) -> None:
+        """Tries to delete a waiter's key, even if the task is cancelled meanwhile."""
+        await self._start_call(_DELETE_PATH, rpc.DeleteRangeRequest(key=key))
 
     async def grant_lease(self, seconds: int) -> int:
         """Grants a lease with a TTL of `seconds`, and returns its ID."""
@@ -113,6 +135,13 @@ class LocalClient:
                 stream.cancel()
 
 
+def parse_response(result: bytes | Status, response_type: type[M]) -> M:
+    """Returns the response of a unary call. Raises `LocalCallError` if the call has failed."""
+    if isinstance(result, Status):
+        raise LocalCallError(result.message)
+    return response_type.FromString(result)
+
+
 def _cancel_message(reason: str) -> str:
     """Extracts the message from a cancel reason of the form "rpc error: code = ... desc = ..."."""
     return reason.rpartition(" desc = ")[2]
@@ -122,7 +151,7 @@ class _WatchResponseQueue:
     """Queues the responses of a local watch stream, with backpressure."""
 
     def __init__(self, on_drained: Callable[[], None]) -> None:
-        self._queue: asyncio.Queue[rpc.WatchResponse | LocalCallError] = asyncio.Queue()
+        self._queue: asyncio.Queue[rpc.WatchResponse | Status] = asyncio.Queue()
         self._was_congested = False
         self.on_drained = on_drained
 
@@ -135,15 +164,15 @@ class _WatchResponseQueue:
         self._queue.put_nowait(rpc.WatchResponse.FromString(data))
 
     def finished(self, status: Status | None, /) -> None:
-        self._queue.put_nowait(LocalCallError((status or errors.WATCH_CANCELED).message))
+        self._queue.put_nowait(status or errors.WATCH_CANCELED)
 
     async def get(self) -> rpc.WatchResponse:
         """Returns the next response. Raises `LocalCallError` if the stream has ended."""
         response = await self._queue.get()
         if self._was_congested and not self.congested:
             self.on_drained()
-        if isinstance(response, LocalCallError):
-            raise response
+        if isinstance(response, Status):
+            raise LocalCallError(response.message)
         return response
 
 

@@ -6,7 +6,7 @@ from typing import Final
 
 import rusd
 from rusd.api import errors
-from rusd.api.decode import parse_calls
+from rusd.api.batch import each_request
 from rusd.api.method_permissions import Access
 from rusd.api.pipeline import MAX_RUNNING_SCANS, Call, Pipeline, Read
 from rusd.api.rpc import Audit, Rpc
@@ -90,6 +90,7 @@ class MaintenanceService:
             execute=self._hash_kv,
             scan_slots=FairSemaphore(MAX_RUNNING_SCANS),
         )
+        alarm = each_request(rpc.AlarmRequest.FromString, self._alarm)
         return [
             Rpc(
                 _SERVICE + "Status",
@@ -99,28 +100,28 @@ class MaintenanceService:
                 "maintenance/status",
             ),
             # Raising or clearing an alarm requires root, which is checked when it is applied.
-            Rpc(_SERVICE + "Alarm", self.alarm, Access.ANY_USER, Audit.ALL, "maintenance/alarm"),
+            Rpc(_SERVICE + "Alarm", alarm, Access.ANY_USER, Audit.ALL, "maintenance/alarm"),
             Rpc(_SERVICE + "Hash", hash_read, Access.ROOT, Audit.DENIALS, "maintenance/hash"),
             Rpc(
                 _SERVICE + "HashKV", hash_kv_read, Access.ROOT, Audit.DENIALS, "maintenance/hashkv"
             ),
             Rpc(
                 _SERVICE + "Defragment",
-                self.defragment,
+                each_request(rpc.DefragmentRequest.FromString, self._defragment),
                 Access.ROOT,
                 Audit.ALL,
                 "maintenance/defragment",
             ),
             Rpc(
                 _SERVICE + "MoveLeader",
-                self.move_leader,
+                each_request(rpc.MoveLeaderRequest.FromString, self._move_leader),
                 Access.ROOT,
                 Audit.ALL,
                 "maintenance/transfer-leadership",
             ),
             Rpc(
                 _SERVICE + "Downgrade",
-                self.downgrade,
+                each_request(rpc.DowngradeRequest.FromString, self._downgrade),
                 Access.ROOT,
                 Audit.ALL,
                 "maintenance/downgrade",
@@ -160,8 +161,12 @@ class MaintenanceService:
     def status(self, calls: list[UnaryCall]) -> None:
         """Serves Status calls from local state."""
         response = self._pipeline.header() + self.status_response().SerializeToString()
-        for connection, stream, _, _ in parse_calls(calls, rpc.StatusRequest.FromString):
-            connection.reply(stream, response)
+
+        def reply(call: UnaryCall, _request: rpc.StatusRequest) -> None:
+            client, tag, _, _ = call
+            client.reply(tag, response)
+
+        each_request(rpc.StatusRequest.FromString, reply)(calls)
 
     def encode_alarms(self, kind: int = rpc.NONE) -> bytes:
         """Returns a serialized AlarmResponse, without a header, that lists the active alarms of
@@ -169,30 +174,28 @@ class MaintenanceService:
         """
         return self._alarms.encode_response(kind, self._replica.local_alarms)
 
-    def alarm(self, calls: list[UnaryCall]) -> None:
-        """Handles Alarm calls: lists alarms from local state, and proposes activation or
-        deactivation.
-        """
-        for connection, stream, message, request in parse_calls(calls, rpc.AlarmRequest.FromString):
-            if request.action != rpc.AlarmRequest.GET:
-                self._proposer.propose(RequestKind.ALARM, message, request, connection, stream)
-            elif (alarms := self.encode_alarms(request.alarm)) or not self._probe.failure:
-                connection.reply(stream, self._pipeline.header() + alarms)
-            else:
-                # `etcdctl endpoint health` takes an empty list as proof that a proposal commits.
-                connection.fail(stream, errors.TIMEOUT)
+    def _alarm(self, call: UnaryCall, request: rpc.AlarmRequest) -> None:
+        """Lists alarms from local state, or proposes an activation or deactivation."""
+        client, tag, _, message = call
+        if request.action != rpc.AlarmRequest.GET:
+            self._proposer.propose(RequestKind.ALARM, message, request, client, tag)
+        elif (alarms := self.encode_alarms(request.alarm)) or not self._probe.failure:
+            client.reply(tag, self._pipeline.header() + alarms)
+        else:
+            # `etcdctl endpoint health` takes an empty list as proof that a proposal commits.
+            client.fail(tag, errors.TIMEOUT)
 
-    def downgrade(self, calls: list[UnaryCall]) -> None:
+    def _downgrade(self, call: UnaryCall, request: rpc.DowngradeRequest) -> None:
         """Rejects etcd's Downgrade RPC, which rusd does not support. To roll back a rusd upgrade,
         see `rusd.membership.upgrade_finalizer`.
         """
-        for connection, stream, _, request in parse_calls(calls, rpc.DowngradeRequest.FromString):
-            if request.action in (rpc.DowngradeRequest.VALIDATE, rpc.DowngradeRequest.ENABLE):
-                connection.fail(stream, errors.NOTHING_TO_DOWNGRADE)
-            elif request.action == rpc.DowngradeRequest.CANCEL:
-                connection.fail(stream, errors.NO_INFLIGHT_DOWNGRADE)
-            else:
-                connection.fail(stream, errors.UNKNOWN_METHOD)
+        client, tag, _, _ = call
+        if request.action in (rpc.DowngradeRequest.VALIDATE, rpc.DowngradeRequest.ENABLE):
+            client.fail(tag, errors.NOTHING_TO_DOWNGRADE)
+        elif request.action == rpc.DowngradeRequest.CANCEL:
+            client.fail(tag, errors.NO_INFLIGHT_DOWNGRADE)
+        else:
+            client.fail(tag, errors.UNKNOWN_METHOD)
 
     def _hash(self, call: Call[rpc.HashRequest]) -> Steps[rpc.HashResponse]:
         """Hashes all stored revisions, once physical compaction has finished. etcd hashes its
@@ -216,22 +219,16 @@ class MaintenanceService:
             hash_revision=result.revision,
         )
 
-    def defragment(self, calls: list[UnaryCall]) -> None:
-        """Handles Defragment calls with an online RocksDB compaction, which concurrent
-        calls share.
-        """
-        for connection, stream, _, _ in parse_calls(calls, rpc.DefragmentRequest.FromString):
-            done = self._defragmenter.start()
-            done.add_done_callback(partial(_on_defragment_done, connection, stream))
+    def _defragment(self, call: UnaryCall, _request: rpc.DefragmentRequest) -> None:
+        """Runs an online RocksDB compaction, which concurrent calls share."""
+        client, tag, _, _ = call
+        self._defragmenter.start().add_done_callback(partial(_on_defragment_done, client, tag))
 
-    def move_leader(self, calls: list[UnaryCall]) -> None:
-        """Handles MoveLeader calls, each of which responds when its leader transfer has
-        finished.
-        """
-        for connection, stream, _, request in parse_calls(calls, rpc.MoveLeaderRequest.FromString):
-            self._transfer_tasks.start(self._move_leader(connection, stream, request.targetID))
+    def _move_leader(self, call: UnaryCall, request: rpc.MoveLeaderRequest) -> None:
+        client, tag, _, _ = call
+        self._transfer_tasks.start(self._transfer(client, tag, request.targetID))
 
-    async def _move_leader(self, caller: Responder, tag: int, target: int) -> None:
+    async def _transfer(self, caller: Responder, tag: int, target: int) -> None:
         try:
             await self._leader_transfer.transfer_to(target)
         except LeaderTransferError as error:

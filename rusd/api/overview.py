@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 import rusd
-from rusd.api.decode import parse_calls
+from rusd.api.batch import each_request
 from rusd.api.maintenance import MaintenanceService
 from rusd.api.method_permissions import Access
 from rusd.api.rpc import Audit, Rpc
@@ -98,7 +98,7 @@ class ClusterStatusService:
             ),
             Rpc(
                 "/rusd.Overview/Finalize",
-                self.finalize,
+                each_request(pb.FinalizeRequest.FromString, self._start_finalizing),
                 Access.ROOT,
                 Audit.ALL,
                 "overview/finalize",
@@ -109,16 +109,15 @@ class ClusterStatusService:
         """Handles Overview.Members, which returns the status of every member. Calls that arrive
         together share one round of requests to the peers.
         """
-        callers = [
-            (client, tag) for client, tag, _, _ in parse_calls(calls, pb.MembersRequest.FromString)
-        ]
+        callers: list[tuple[UnaryClient, int]] = []
+        each_request(pb.MembersRequest.FromString, lambda call, _: callers.append(call[:2]))(calls)
         if callers:
             self._tasks.start(self._respond_with_members(callers))
 
-    def finalize(self, calls: list[UnaryCall]) -> None:
+    def _start_finalizing(self, call: UnaryCall, _request: pb.FinalizeRequest) -> None:
         """Handles Overview.Finalize, which finalizes an upgrade and so rules out a rollback."""
-        for client, tag, _, _ in parse_calls(calls, pb.FinalizeRequest.FromString):
-            self._tasks.start(self._finalize(client, tag))
+        client, tag, _, _ = call
+        self._tasks.start(self._finalize(client, tag))
 
     async def _finalize(self, client: UnaryClient, tag: int) -> None:
         try:

@@ -11,7 +11,7 @@ memory is disconnected.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, Generic, TypeAlias, TypeVar
@@ -20,6 +20,7 @@ from google.protobuf.message import DecodeError, Message
 
 from rusd.api import errors
 from rusd.api.authenticator import Authenticator
+from rusd.api.batch import BatchHandler, each_request
 from rusd.auth.errors import AuthError
 from rusd.auth.simple_tokens import TokenAheadError
 from rusd.config.go_literals import format_duration
@@ -412,6 +413,15 @@ class Pipeline:
         )
         self._start(call, self._serve_write(call, kind))
 
+    def proposing(self, kind: int) -> BatchHandler:
+        """Returns a handler that proposes each request of a `RequestKind` as it is."""
+
+        def propose(call: UnaryCall, request: object) -> None:
+            client, tag, _, message = call
+            self._proposer.propose(kind, message, request, client, tag)
+
+        return each_request(REQUEST_PARSERS[kind], propose)
+
     def _new_reservation(self, unary: UnaryCall) -> Reservation:
         client, _, head, _ = unary
         identity = client.identity
@@ -424,23 +434,17 @@ class Pipeline:
 
         Raises `AuthError` if the caller has lost its permission meanwhile.
         """
-        result = yield from wait_for(start)
+        return self._resume_after(call, wait_for(start))
+
+    def run(self, call: Call[R], operation: Callable[[], Coroutine[Any, Any, T]]) -> Steps[T]:
+        """Like `wait`, for a coroutine function. The coroutine is cancelled with the call."""
+        return self._resume_after(call, self._tasks.run(operation))
+
+    def _resume_after(self, call: Call[R], wait: Steps[T]) -> Steps[T]:
+        result = yield from wait
         yield from self._wait_for_time(call)
         self._reauthorize(call)
         return result
-
-    def run(self, call: Call[R], operation: Callable[[], Awaitable[T]]) -> Steps[T]:
-        """Like `wait`, for a coroutine function. The coroutine outlives a cancelled call."""
-
-        async def report(done: Callable[[T | Exception], None]) -> None:
-            try:
-                result = await operation()
-            except Exception as error:  # `wait` raises it in the call
-                done(error)
-            else:
-                done(result)
-
-        return self.wait(call, lambda done: self._tasks.start(report(done)))
 
     def send(self, call: Call[R], *parts: bytes) -> Steps[None]:
         """Sends a message of a streaming read, and pauses until the next one may be built. The
@@ -467,8 +471,6 @@ class Pipeline:
         """Fails the unfinished calls, whose open reads would keep the database locked."""
         for call in list(self.waiting):
             self._cancel(call, errors.STOPPED)
-        for task in self._tasks:
-            task.cancel()
 
 
 def _log_fields(request: object) -> dict[str, Any]:

@@ -2,6 +2,7 @@
 third of the cost, and creates no object for a call.
 """
 
+import asyncio
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -13,7 +14,7 @@ from rusd.mvcc.store.errors import BackendError
 from rusd.node.read_barrier import ReadScope
 from rusd.pb.rpc_pb2 import RangeRequest
 from rusd.runtime.steps import ITERATION_BUDGET_S
-from rusd.wire.service import UnaryCall
+from rusd.wire.service import ABANDONED_CALL_CHECK_S, UnaryCall, fail_on_bug
 
 _RANGE_PATH: Final = "/etcdserverpb.KV/Range"
 
@@ -79,6 +80,9 @@ class PointGets:
         self._headers = pipeline.headers
         self._auth_store = pipeline.authenticator.store
         self._declined = replace(general, scope=lambda _: None, is_small=self._is_small)
+        self._waiting: dict[int, list[UnaryCall]] = {}
+        """The batches that wait for the barrier, by their `id`."""
+        self._is_check_scheduled = False
 
     def serve(self, calls: list[UnaryCall]) -> list[UnaryCall]:
         """Takes over the point gets among Range calls, and returns the others untouched."""
@@ -94,12 +98,34 @@ class PointGets:
             else:
                 others.append(call)
         if linearizable and linearizable is not ready:
+            self._waiting[id(linearizable)] = linearizable
+            self._schedule_check()
             self._barrier.wait(ReadScope.KEYS, partial(self._on_barrier, linearizable))
         if ready:
             self._read(ready)
         return others
 
+    def _schedule_check(self) -> None:
+        if self._waiting and not self._is_check_scheduled:
+            self._is_check_scheduled = True
+            asyncio.get_running_loop().call_later(ABANDONED_CALL_CHECK_S, self._drop_abandoned)
+
+    def _drop_abandoned(self) -> None:
+        """Frees the waiting calls that have ended, which no connection counts any more."""
+        self._is_check_scheduled = False
+        self._schedule_check()
+        for batch in list(self._waiting.values()):
+            calls = batch.copy()
+            batch.clear()
+            for call in calls:
+                client, tag, _, _ = call
+                if client.is_awaiting(tag):
+                    batch.append(call)
+                else:
+                    client.fail(tag, errors.CANCELED)
+
     def _on_barrier(self, calls: list[UnaryCall], error: Exception | None) -> None:
+        self._waiting.pop(id(calls), None)
         if error is None:
             self._read(calls)
         else:
@@ -115,27 +141,28 @@ class PointGets:
         large_bytes = 0
         for call in calls:
             client, tag, _, message = call
-            key = key_of(message)
-            encoded_kv = keyspace.get_cached(key)
-            if encoded_kv is None and keyspace.is_live(key):
-                if keyspace.disk.is_slow or keyspace.disk.total_s > max_disk_s:
-                    self._pipeline.read(self._declined, call)
-                    continue
-                try:
+            try:
+                key = key_of(message)
+                encoded_kv = keyspace.get_cached(key)
+                if encoded_kv is None and keyspace.is_live(key):
+                    if keyspace.disk.is_slow or keyspace.disk.total_s > max_disk_s:
+                        self._pipeline.read(self._declined, call)
+                        continue
                     encoded_kv = keyspace.get(key)
-                except BackendError as error:
-                    keyspace.report_read_error(error)
-                    client.fail(tag, errors.backend_status(error))
-                    continue
-            if encoded_kv is not None and len(encoded_kv) > _MAX_SMALL_BYTES:
-                large_bytes += len(encoded_kv)
-                if large_bytes > _MAX_LARGE_BYTES_PER_BATCH or self._memory.is_tight:
-                    self._pipeline.read(self._declined, call)
-                    continue
-            keyspace.counters.ranges += 1
-            client.reply(
-                tag, header if encoded_kv is None else header + encoded_kv + _COUNT_OF_ONE_FIELD
-            )
+                if encoded_kv is not None and len(encoded_kv) > _MAX_SMALL_BYTES:
+                    large_bytes += len(encoded_kv)
+                    if large_bytes > _MAX_LARGE_BYTES_PER_BATCH or self._memory.is_tight:
+                        self._pipeline.read(self._declined, call)
+                        continue
+                keyspace.counters.ranges += 1
+                client.reply(
+                    tag, header if encoded_kv is None else header + encoded_kv + _COUNT_OF_ONE_FIELD
+                )
+            except BackendError as error:
+                keyspace.report_read_error(error)
+                client.fail(tag, errors.backend_status(error))
+            except Exception as bug:
+                fail_on_bug(call, bug)
 
     def _is_small(self, request: RangeRequest) -> bool:
         return self._keyspace.size_of(request.key) <= _MAX_SMALL_BYTES

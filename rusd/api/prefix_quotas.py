@@ -1,23 +1,18 @@
 """The `rusd.Quota` gRPC service, which sets, deletes and lists prefix quotas."""
 
-from functools import partial
 from heapq import nlargest
 from itertools import filterfalse
 from typing import Final
 
-from rusd.api.decode import parse_calls
 from rusd.api.method_permissions import Access
 from rusd.api.pipeline import Call, Pipeline, Read
 from rusd.api.rpc import Audit, Rpc
 from rusd.mvcc.execution.prefix_quota_requests import preview_quota
 from rusd.mvcc.store.prefix_quotas import MAX_REPORTED_PREFIX_BYTES, PrefixQuotaAccount
-from rusd.node.proposer import Proposer
 from rusd.node.read_barrier import ReadScope
 from rusd.pb import quota_pb2 as pb
 from rusd.runtime.steps import Steps
-from rusd.statemachine.apply import REQUEST_PARSERS
 from rusd.statemachine.entry import RequestKind
-from rusd.wire.service import UnaryCall
 
 _MAX_LISTED_CHILDREN: Final = 100
 _CHILDREN_PER_STEP: Final = 1000
@@ -27,9 +22,8 @@ _CHILDREN_PER_STEP: Final = 1000
 class PrefixQuotaService:
     """Serves `rusd quota`. A standby does not forward changes: it may have quotas of its own."""
 
-    def __init__(self, pipeline: Pipeline, proposer: Proposer) -> None:
+    def __init__(self, pipeline: Pipeline) -> None:
         self._pipeline = pipeline
-        self._proposer = proposer
 
     def rpcs(self) -> list[Rpc]:
         """Returns the service's RPCs."""
@@ -38,17 +32,13 @@ class PrefixQuotaService:
             scope=lambda call: None if call.request.serializable else ReadScope.CLUSTER,
             execute=self._list,
         )
-        set_quota = partial(self._propose, RequestKind.QUOTA_SET)
-        delete_quota = partial(self._propose, RequestKind.QUOTA_DELETE)
+        set_quota = self._pipeline.proposing(RequestKind.QUOTA_SET)
+        delete_quota = self._pipeline.proposing(RequestKind.QUOTA_DELETE)
         return [
             Rpc("/rusd.Quota/Set", set_quota, Access.ROOT, Audit.ALL, "quota/set"),
             Rpc("/rusd.Quota/Delete", delete_quota, Access.ROOT, Audit.ALL, "quota/delete"),
             Rpc("/rusd.Quota/List", read, Access.ROOT, Audit.DENIALS, "quota/list"),
         ]
-
-    def _propose(self, kind: int, calls: list[UnaryCall]) -> None:
-        for caller, tag, message, request in parse_calls(calls, REQUEST_PARSERS[kind]):
-            self._proposer.propose(kind, message, request, caller, tag)
 
     def _list(self, call: Call[pb.QuotaListRequest]) -> Steps[pb.QuotaListResponse]:
         keyspace = self._pipeline.keyspace

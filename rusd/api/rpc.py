@@ -8,6 +8,7 @@ from typing import Any
 
 from google.protobuf.descriptor import MethodDescriptor
 
+from rusd.api.batch import BatchHandler, handle_each
 from rusd.api.method_permissions import Access, check_access_level
 from rusd.api.pipeline import Pipeline, Read
 from rusd.pb.pool import POOL
@@ -16,13 +17,9 @@ from rusd.wire.service import (
     ServerStream,
     StreamHandler,
     StreamMethod,
-    UnaryCall,
     UnaryMethod,
 )
 from rusd.wire.streamed_call import StreamedCall
-
-BatchHandler = Callable[[list[UnaryCall]], None]
-"""Handles the unary calls of one event loop iteration."""
 
 
 class Audit(Enum):
@@ -75,11 +72,6 @@ class Rpc:
             handler.authorize(identity, request)
 
         serve = partial(pipeline.read, replace(handler, authorize=authorize))
-
-        def serve_batch(calls: list[UnaryCall]) -> None:
-            for call in calls:
-                serve(call)
-
         if self.descriptor.server_streaming:
             return StreamMethod(self.path, partial(StreamedCall, serve))
-        return UnaryMethod(self.path, serve_batch)
+        return UnaryMethod(self.path, partial(handle_each, serve))

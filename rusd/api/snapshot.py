@@ -121,6 +121,11 @@ class SnapshotStream:
         if self._task is None:
             self._service.streams.add(self)
             self._task = asyncio.get_running_loop().create_task(self._run())
+            self._task.add_done_callback(self._on_done)  # also if it never starts
+
+    def _on_done(self, _task: object) -> None:
+        self._service.streams.discard(self)
+        self._task = None
 
     def half_closed(self) -> None:
         pass
@@ -162,8 +167,6 @@ class SnapshotStream:
         except Exception as error:
             log.error("failed to send database snapshot to client", error=repr(error))
             self._stream.finish(errors.INTERNAL)
-        finally:
-            self._service.streams.discard(self)
 
     async def _send(self, backup: OpenBackup) -> None:
         digest = sha256()

@@ -2,21 +2,22 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final, TypeVar
 
 from rusd.node.errors import NoLeaderError, TimedOutError
 from rusd.node.replica import Replica
 from rusd.peers.errors import PeerUnreachableError
-from rusd.peers.transport import PeerTransport
+from rusd.peers.rpc_client import PeerCalls
 
 T = TypeVar("T")
 
-_RETRY_INTERVAL_S: Final = 0.05
+RETRY_INTERVAL_S: Final = 0.05
 """The delay between attempts to reach a leader."""
 
 
 async def call_leader(
-    replica: Replica, peers: PeerTransport, method: int, body: bytes, timeout: float
+    replica: Replica, peers: PeerCalls, method: int, body: bytes, timeout: float
 ) -> bytes:
     """Calls an RPC method on the leader, like `PeerTransport.call`.
 
@@ -25,12 +26,8 @@ async def call_leader(
     """
     leader = replica.leader
     scope = asyncio.timeout(None)
-
-    def cancel_if_replaced() -> None:
-        if replica.leader != leader and scope.when() is None:
-            scope.reschedule(replica.loop.time())
-
-    replica.on_leader_change.append(cancel_if_replaced)
+    cancel = partial(_cancel_if_replaced, replica, leader, scope)
+    replica.on_leader_change.append(cancel)
     try:
         async with scope:
             return await peers.call(leader, method, body, timeout)
@@ -39,7 +36,13 @@ async def call_leader(
             raise PeerUnreachableError(f"member {leader:x} is no longer the leader") from None
         raise
     finally:
-        replica.on_leader_change.remove(cancel_if_replaced)
+        replica.on_leader_change.remove(cancel)
+        del scope, cancel  # they refer to the task, whose cancellation refers to this frame
+
+
+def _cancel_if_replaced(replica: Replica, leader: int, scope: asyncio.Timeout) -> None:
+    if replica.leader != leader and scope.when() is None:
+        scope.reschedule(replica.loop.time())
 
 
 async def run_on_leader(
@@ -65,5 +68,5 @@ async def run_on_leader(
                 return await forward(seconds_left)
         except retry_on:
             pass
-        await asyncio.sleep(_RETRY_INTERVAL_S)
+        await asyncio.sleep(RETRY_INTERVAL_S)
     raise TimedOutError if replica.leader else NoLeaderError

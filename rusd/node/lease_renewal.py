@@ -6,13 +6,13 @@ that quorum (decision 0087).
 """
 
 import struct
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Final, Protocol
 
 from rusd.node.errors import LeaderChangedError, NoLeaderError, TimedOutError
-from rusd.node.leader_forward import call_leader, run_on_leader
+from rusd.node.leader_forward import RETRY_INTERVAL_S, call_leader, run_on_leader
 from rusd.node.lease_expiry import LeaseExpirer
 from rusd.node.linearizable_read import UNCONFIRMED_READ_ERRORS
 from rusd.node.proposal import ProposalWaiter
@@ -22,10 +22,13 @@ from rusd.node.role import ClusterRole
 from rusd.pb.rpc_pb2 import LeaseTimeToLiveRequest, LeaseTimeToLiveResponse
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import PeerMethod
-from rusd.peers.transport import PeerTransport
-from rusd.runtime.tasks import BackgroundTasks
+from rusd.peers.rpc_client import PeerCalls
+from rusd.peers.rpc_server import RpcHandler
+from rusd.runtime.steps import Steps, Task, wait_for
+from rusd.runtime.tasks import run_steps
 from rusd.statemachine.alarms import FencedError
 from rusd.statemachine.lessor import Lessor, NoSuchLeaseError
+from rusd.wire.service import ABANDONED_CALL_CHECK_S
 
 _INT64_STRUCT: Final = struct.Struct(">q")
 _MAX_RENEWALS_PER_CALL: Final = 10_000
@@ -42,6 +45,30 @@ returns 0.
 
 _LEADERSHIP_ERRORS: Final = (*UNCONFIRMED_READ_ERRORS, LeaderChangedError)
 """The errors that mean that this member could not confirm its leadership."""
+_RETRIED_ERRORS: Final = (PeerUnreachableError, PeerCallError, LeaderChangedError)
+
+
+class LeaseHolder(Protocol):
+    """A client that waits for renewals."""
+
+    def is_awaiting(self, lease: int, /) -> bool:
+        """Returns whether it still waits."""
+
+    def on_renewed(self, lease: int, ttl: int | Exception, /) -> None:
+        """Receives the TTL in seconds, 0 if the lease does not exist, or an error."""
+
+
+class _Batch:
+    """The renewals that share one confirmation of the leader."""
+
+    def __init__(self, renewals: list[tuple[int, LeaseHolder]], term: int, deadline: float) -> None:
+        self.renewals = renewals
+        self.leases = list({lease: None for lease, _ in renewals})
+        self.term = term
+        """This member's term after the renewals had arrived. It may be outdated by a retry."""
+        self.deadline = deadline
+        self.leader = 0
+        """The member that the latest attempt took for the leader."""
 
 
 class LeaseRenewer:
@@ -53,7 +80,7 @@ class LeaseRenewer:
         self,
         replica: Replica,
         reads: ReadBarrier,
-        peers: PeerTransport,
+        peers: PeerCalls,
         lessor: Lessor,
         expirer: LeaseExpirer,
         role: ClusterRole,
@@ -67,22 +94,124 @@ class LeaseRenewer:
         self._expirer = expirer
         self._timeout = timeout
         self._role = role
-        self._queued_renewals: list[tuple[int, Callable[[int | Exception], None]]] = []
-        self._tasks = BackgroundTasks()
-        peers.register_rpc_handler(
+        self._loop = replica.loop
+        self._queued_renewals: list[tuple[int, LeaseHolder]] = []
+        self._batches: dict[_Batch, Task] = {}
+        self._is_check_scheduled = False
+        self._route_renewal: Callable[[int, LeaseHolder], None] | None = None
+        replica.on_leader_change.append(self._on_leader_change)
+        peers.register_rpc_steps(
             PeerMethod.KEEP_ALIVE, partial(_serve_forwarded, self._serve_renew)
         )
-        peers.register_rpc_handler(
+        peers.register_rpc_steps(
             PeerMethod.TIME_TO_LIVE, partial(_serve_forwarded, self._serve_time_to_live)
         )
 
-    def renew(self, lease: int, done: Callable[[int | Exception], None]) -> None:
-        """Renews a lease. `done` gets its TTL in seconds, 0 if it does not exist,
-        `NOT_PRIMARY_TTL`, or a TimedOutError.
+    def register_router(self, route: Callable[[int, LeaseHolder], None]) -> None:
+        """Lets `route` take over the renewals while the cluster is not the primary. Without it,
+        they fail as on a fenced cluster.
         """
-        self._queued_renewals.append((lease, done))
-        if len(self._queued_renewals) == 1:
-            self._tasks.start(self._renew_queued())
+        self._route_renewal = route
+
+    def renew(self, lease: int, holder: LeaseHolder) -> None:
+        """Renews a lease, and reports the outcome to `holder` exactly once."""
+        if self._route_renewal is not None and not self._role.is_writable:
+            self._route_renewal(lease, holder)
+            return
+        if not self._queued_renewals:
+            self._loop.call_soon(self._start_batch)
+        self._queued_renewals.append((lease, holder))
+
+    def _start_batch(self) -> None:
+        queued = self._queued_renewals
+        self._queued_renewals = queued[_MAX_RENEWALS_PER_CALL:]
+        if self._queued_renewals:
+            self._loop.call_soon(self._start_batch)
+        deadline = self._loop.time() + self._timeout
+        self._run(_Batch(queued[:_MAX_RENEWALS_PER_CALL], self._replica.raw.term, deadline))
+
+    def _run(self, batch: _Batch) -> None:
+        task = Task(self._renew_batch(batch), self._loop.call_soon)
+        self._batches[batch] = task
+        self._schedule_check()
+        task.run_step()
+
+    def _renew_batch(self, batch: _Batch) -> Steps[None]:
+        """Tries until a leader responds, or `_check_batches` ends it."""
+        replica = self._replica
+        request = _pack_int64s([batch.term, *batch.leases])
+        response = b""
+        while True:
+            batch.leader = replica.leader
+            try:
+                if replica.is_leader:
+                    response = yield from self._serve_renew(replica.id, request)
+                elif replica.leader:
+                    timeout = batch.deadline - self._loop.time()
+                    response = yield from self._peers.call_in_steps(
+                        replica.leader, PeerMethod.KEEP_ALIVE, request, timeout
+                    )
+            except _RETRIED_ERRORS:
+                pass
+            except UNCONFIRMED_READ_ERRORS:
+                self._time_out(batch)
+                return
+            if response:
+                break
+            yield partial(self._loop.call_later, RETRY_INTERVAL_S)
+        ttls = dict(zip(batch.leases, _unpack_int64s(response), strict=True))
+        del self._batches[batch]
+        for lease, holder in batch.renewals:
+            if ttls[lease] != NOT_PRIMARY_TTL:
+                self._report(lease, holder, ttls[lease])
+            elif self._route_renewal is None:
+                self._report(lease, holder, FencedError())
+            else:
+                self._route_renewal(lease, holder)
+
+    def _report(self, lease: int, holder: LeaseHolder, ttl: int | Exception) -> None:
+        try:
+            holder.on_renewed(lease, ttl)
+        except Exception as bug:  # the rest of the batch goes on
+            self._loop.call_exception_handler({"message": "a renewal failed", "exception": bug})
+
+    def _on_leader_change(self) -> None:
+        if self._batches:
+            self._loop.call_soon(self._restart_batches)
+
+    def _restart_batches(self) -> None:
+        """Turns to the new leader. The connections to a lost machine outlast an election."""
+        for batch, task in list(self._batches.items()):
+            if batch.leader != self._replica.leader:
+                task.cancel()
+                self._run(batch)
+
+    def _schedule_check(self) -> None:
+        if self._batches and not self._is_check_scheduled:
+            self._is_check_scheduled = True
+            self._loop.call_later(ABANDONED_CALL_CHECK_S, self._check_batches)
+
+    def _check_batches(self) -> None:
+        """Ends the renewals whose deadline has passed, or whose holder has gone."""
+        self._is_check_scheduled = False
+        self._schedule_check()
+        now = self._loop.time()
+        for batch in list(self._batches):
+            renewals = batch.renewals
+            batch.renewals = []
+            for lease, holder in renewals:
+                if holder.is_awaiting(lease):
+                    batch.renewals.append((lease, holder))
+                else:
+                    self._report(lease, holder, TimedOutError())
+            if now >= batch.deadline or not batch.renewals:
+                self._time_out(batch)
+
+    def _time_out(self, batch: _Batch) -> None:
+        self._batches.pop(batch).cancel()
+        error = TimedOutError() if self._replica.leader else NoLeaderError()
+        for lease, holder in batch.renewals:
+            self._report(lease, holder, error)
 
     async def time_to_live(self, request: LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse:
         """Returns a lease's remaining TTL, without a header. Raises TimedOutError."""
@@ -91,11 +220,7 @@ class LeaseRenewer:
         without_keys = LeaseTimeToLiveRequest(ID=request.ID)
         try:
             response = LeaseTimeToLiveResponse.FromString(
-                await self._call_leader(
-                    PeerMethod.TIME_TO_LIVE,
-                    without_keys.SerializeToString(),
-                    self._serve_time_to_live,
-                )
+                await self._query_leader(without_keys.SerializeToString())
             )
             if request.keys and response.TTL != _UNKNOWN_LEASE_TTL:
                 await self._reads.confirm(ReadScope.METADATA)
@@ -106,55 +231,28 @@ class LeaseRenewer:
             raise TimedOutError from None
         return response
 
-    async def _renew_queued(self) -> None:
-        waiting = self._queued_renewals
-        self._queued_renewals = []
-        for first in range(0, len(waiting), _MAX_RENEWALS_PER_CALL):
-            chunk = waiting[first : first + _MAX_RENEWALS_PER_CALL]
-            leases = list(dict.fromkeys(lease for lease, _ in chunk))
-            try:
-                renewed = dict(zip(leases, await self._renew(leases), strict=True))
-            except TimedOutError as error:
-                for _, done in chunk:
-                    done(error)
-            else:
-                for lease, done in chunk:
-                    done(renewed[lease])
-
-    async def _renew(self, leases: list[int]) -> list[int]:
-        # The term must be read after these renewals arrived. It may be outdated by a retry.
-        body = b"".join(map(_INT64_STRUCT.pack, [self._replica.raw.term, *leases]))
-        return _unpack_int64s(
-            await self._call_leader(PeerMethod.KEEP_ALIVE, body, self._serve_renew)
-        )
-
-    async def _call_leader(
-        self,
-        method: PeerMethod,
-        body: bytes,
-        serve_locally: Callable[[int, bytes], Awaitable[bytes]],
-    ) -> bytes:
-        """Sends a lease RPC to the leader and returns its response. If this member is the leader,
-        calls `serve_locally` instead.
-
-        Retries after a leader change. Raises TimedOutError or NoLeaderError.
+    async def _query_leader(self, body: bytes) -> bytes:
+        """Returns the leader's response to a TTL query. Retries after a leader change. Raises
+        TimedOutError or NoLeaderError.
         """
         replica = self._replica
-        peers = self._peers
         try:
             return await run_on_leader(
                 replica,
                 self._timeout,
-                lambda: serve_locally(replica.id, body),
-                partial(call_leader, replica, peers, method, body),
-                (PeerUnreachableError, PeerCallError, LeaderChangedError),
+                partial(self._query_locally, body),
+                partial(call_leader, replica, self._peers, PeerMethod.TIME_TO_LIVE, body),
+                _RETRIED_ERRORS,
             )
         except (*_LEADERSHIP_ERRORS, TimeoutError, TimedOutError):
             raise (TimedOutError if replica.leader else NoLeaderError) from None
 
+    async def _query_locally(self, body: bytes) -> bytes:
+        return await run_steps(self._serve_time_to_live(self._replica.id, body))
+
     # The leader's side.
 
-    async def _serve_renew(self, member: int, body: bytes) -> bytes:
+    def _serve_renew(self, member: int, body: bytes) -> Steps[bytes]:
         term, *leases = _unpack_int64s(body)
         renewed: dict[int, int] = {}
         replica = self._replica
@@ -165,7 +263,7 @@ class LeaseRenewer:
                     self._expirer.renew(lease)
         while remaining := [lease for lease in leases if lease not in renewed]:
             if not self._is_confirmed_by(member, term):
-                await self._confirm_leadership()
+                yield from self._confirm_leadership()
             if not self._role.is_writable:
                 # The next primary may already count this lease's TTL, and would not know of this.
                 return _INT64_STRUCT.pack(NOT_PRIMARY_TTL) * len(leases)
@@ -184,13 +282,15 @@ class LeaseRenewer:
                     self._expirer.restore_full_ttl(found, waiters[-1])
             # A lease counts as renewed only once the log guarantees its full TTL.
             for each in waiters:
-                if await each.failure is not None:
+                if not each.failure.done():
+                    yield from wait_for(each.failure.add_done_callback)
+                if each.failure.result() is not None:
                     raise LeaderChangedError
-        return b"".join([_INT64_STRUCT.pack(renewed[lease]) for lease in leases])
+        return _pack_int64s([renewed[lease] for lease in leases])
 
-    async def _serve_time_to_live(self, _member: int, body: bytes) -> bytes:
+    def _serve_time_to_live(self, _member: int, body: bytes) -> Steps[bytes]:
         request = LeaseTimeToLiveRequest.FromString(body)
-        await self._confirm_leadership()
+        yield from self._confirm_leadership()
         return time_to_live(self._lessor, request).SerializeToString()
 
     def _is_confirmed_by(self, member: int, term: int) -> bool:
@@ -204,28 +304,26 @@ class LeaseRenewer:
         # Guard: node/test_lease_renewal.py
         return is_current and raw.is_leader_confirmed_by(member, term)
 
-    async def _confirm_leadership(self) -> None:
+    def _confirm_leadership(self) -> Steps[None]:
         """Confirms with a quorum that this member is the leader. Raises one of
         `_LEADERSHIP_ERRORS`.
         """
         if not self._reads.is_open:
-            await self._reads.confirm(ReadScope.LIVENESS)
+            yield from wait_for(partial(self._reads.wait, ReadScope.LIVENESS))
         # The previous leader may have confirmed the read, and then logged a revocation.
         # Guard: node/test_lease_renewal.py
         if not self._replica.is_ready_leader:
             raise LeaderChangedError
 
 
-async def _serve_forwarded(
-    serve: Callable[[int, bytes], Awaitable[bytes]], member: int, body: bytes
-) -> bytes:
+def _serve_forwarded(serve: RpcHandler, member: int, body: bytes) -> Steps[bytes]:
     """Runs `serve` for a lease RPC that the follower `member` has forwarded.
 
     Raises PeerCallError, so that the follower retries, if this member cannot confirm that it is the
     leader.
     """
     try:
-        return await serve(member, body)
+        return (yield from serve(member, body))
     except _LEADERSHIP_ERRORS as error:
         raise PeerCallError(type(error).__name__) from None
 
@@ -248,6 +346,10 @@ def time_to_live(lessor: Lessor, request: LeaseTimeToLiveRequest) -> LeaseTimeTo
 
 def _unknown_lease_response(lease: int) -> LeaseTimeToLiveResponse:
     return LeaseTimeToLiveResponse(ID=lease, TTL=_UNKNOWN_LEASE_TTL)
+
+
+def _pack_int64s(numbers: list[int]) -> bytes:
+    return b"".join([_INT64_STRUCT.pack(number) for number in numbers])
 
 
 def _unpack_int64s(packed: bytes) -> list[int]:

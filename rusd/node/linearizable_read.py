@@ -23,6 +23,8 @@ from rusd.node.errors import (
 from rusd.node.replica import Replica
 from rusd.raft.message import ReadState
 from rusd.runtime.histogram import BATCH_SIZE_BUCKETS, REQUEST_LATENCY_BUCKETS_S, Histogram
+from rusd.runtime.steps import wait_for
+from rusd.runtime.tasks import run_steps
 
 ReadCallback = Callable[[Exception | None], None]
 """Called with None when the read may be served, or with the error that prevents it."""
@@ -46,18 +48,7 @@ UNCONFIRMED_READ_ERRORS: Final = (*_RETRIED_ERRORS, DivergedError)
 
 async def await_read(wait: Callable[[ReadCallback], None]) -> None:
     """Passes a callback to `wait`, and returns once that is called. Raises the error it gets."""
-    confirmed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-
-    def done(error: Exception | None) -> None:
-        if confirmed.done():
-            return
-        if error is None:
-            confirmed.set_result(None)
-        else:
-            confirmed.set_exception(error)
-
-    wait(done)
-    await confirmed
+    await run_steps(wait_for(wait))
 
 
 class _Read:

@@ -1,14 +1,12 @@
 """How a member without the standby extension serves its role: as the primary, or not at all."""
 
-from collections.abc import Callable
 from typing import Final
 
 from rusd.auth.store import AuthIdentity
-from rusd.node.lease_renewal import NOT_PRIMARY_TTL, LeaseRenewer
+from rusd.node.lease_renewal import LeaseRenewer
 from rusd.node.read_barrier import ReadBarrier, ReadScope
 from rusd.node.role import ClusterRole
 from rusd.pb.rpc_pb2 import LeaseTimeToLiveRequest, LeaseTimeToLiveResponse
-from rusd.statemachine.alarms import FencedError
 from rusd.statemachine.lessor import Lessor
 from rusd.wire.grpc import Code, Status
 
@@ -52,20 +50,12 @@ class PrimaryAvailability:
 
 
 class LocalLeases:
-    """The default `PrimaryLeases`, which serves lease calls on this cluster's leader."""
-
-    renewal_rejection = None
+    """The default `PrimaryLeases`, which serves lease queries on this cluster's leader."""
 
     def __init__(self, lessor: Lessor, renewer: LeaseRenewer, barrier: ReadBarrier) -> None:
         self._lessor = lessor
         self._renewer = renewer
         self._barrier = barrier
-
-    def renew(self, lease: int, done: Callable[[int | Exception], None]) -> None:
-        """Renews a lease. Under a fence, `done` gets FencedError."""
-        self._renewer.renew(
-            lease, lambda ttl: done(FencedError() if ttl == NOT_PRIMARY_TTL else ttl)
-        )
 
     async def time_to_live(self, request: LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse:
         return await self._renewer.time_to_live(request)

@@ -54,7 +54,7 @@ from rusd.statemachine.entry import (
 )
 from rusd.statemachine.feature_level import FeatureLevel
 from rusd.statemachine.membership import MemberChange, Membership
-from rusd.wire.grpc import Status
+from rusd.wire.grpc import Code, Status
 from rusd.wire.memory_budget import Reservation
 from rusd.wire.service import Responder
 
@@ -144,6 +144,8 @@ class Proposer:
         self._flush_scheduled = False
         # Start at random, because batches from before a restart may still be in the log.
         self._last_sequence = random.getrandbits(62)
+        self._checked_sequence = self._last_sequence
+        """`_last_sequence` at the previous check for timeouts."""
         self._next_batch_at = 0.0
         """The earliest time for another batch while one is in flight. See `_pace`."""
         self._applied_term = applied_term
@@ -651,6 +653,11 @@ class Proposer:
                 lambda each: each.arrived_at < cutoff and not _is_periodic_checkpoint(each)
             )
             self._time_out(expired, cutoff)
+        if self._checked_sequence == self._last_sequence:
+            # The queue is stuck, so there is time to scan it.
+            for request in self._backlog.remove(_is_abandoned):
+                request.caller.fail(request.tag, _CANCELLED)
+        self._checked_sequence = self._last_sequence
         self._resize_overflow()
         for change in self._pending.conf_changes.values():
             self._propose_conf_change(change)
@@ -680,6 +687,8 @@ _BURST_CREDIT_S: Final = 0.005
 _TIMER_RESOLUTION_S: Final = 0.001
 """uvloop rounds a shorter delay to none, which would make the proposer spin."""
 
+_CANCELLED: Final = Status(Code.CANCELLED, "etcdserver: request canceled")
+
 _MAX_SLOWDOWN: Final = 1000.0
 
 _PRESUMED_LOST_AFTER_S: Final = 0.5
@@ -708,6 +717,10 @@ def _with_identities(batch: list[EntryRequest]) -> list[EntryRequest]:
                 )
         identified.append(request)
     return identified
+
+
+def _is_abandoned(request: EntryRequest) -> bool:
+    return not request.caller.is_awaiting(request.tag)
 
 
 def _is_leader_only(request: EntryRequest) -> bool:

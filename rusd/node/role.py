@@ -91,14 +91,7 @@ class RoleAvailability(Protocol):
 
 
 class PrimaryLeases(Protocol):
-    """Serves lease calls on the leader of whichever cluster is the primary."""
-
-    @property
-    def renewal_rejection(self) -> Status | None:
-        """Why this cluster accepts no renewals; None if it does."""
-
-    def renew(self, lease: int, done: Callable[[int | Exception], None]) -> None:
-        """Renews a lease. `done` gets its TTL in seconds, 0 if it does not exist, or an error."""
+    """Serves lease queries on the leader of whichever cluster is the primary."""
 
     async def time_to_live(self, request: LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse:
         """Queries a lease. The response has no header. Raises TimedOutError."""

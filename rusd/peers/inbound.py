@@ -34,6 +34,7 @@ from rusd.peers.protocol import (
 )
 from rusd.peers.rpc_server import RpcDispatcher, RpcHandler
 from rusd.raft.message import Message
+from rusd.runtime.tasks import BackgroundTasks
 
 PeerStreamHandler = Callable[[int, asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
@@ -89,8 +90,8 @@ class PeerAcceptor:
         self.rpc_handlers: dict[int, RpcHandler] = {}
         self.public_methods: set[int] = set()
         self.stream_handlers: dict[int, PeerStreamHandler] = {}
-        self.rpc_tasks: set[asyncio.Task[None]] = set()
-        """The tasks of all RPCs that are being handled."""
+        self.rpc_tasks = BackgroundTasks()
+        """The tasks of the RPCs whose handlers are coroutines."""
         self._on_connected = on_connected
         self._on_disconnected = on_disconnected
         self._pending_handshakes: dict[PeerConnection, None] = {}
@@ -502,7 +503,6 @@ class _InboundLink:
         self._local_id = acceptor.context.member_id
         self._rpc_dispatcher = RpcDispatcher(
             acceptor.context,
-            acceptor.rpc_tasks,
             connection,
             member,
             acceptor.context.limits.max_calls,
@@ -544,9 +544,7 @@ class _NonMemberSession:
 
     def __init__(self, acceptor: PeerAcceptor, connection: PeerConnection) -> None:
         self._acceptor = acceptor
-        self._rpc_dispatcher = RpcDispatcher(
-            acceptor.context, acceptor.rpc_tasks, connection, 0, max_calls=1
-        )
+        self._rpc_dispatcher = RpcDispatcher(acceptor.context, connection, 0, max_calls=1)
 
     def handle_frames(self, connection: PeerConnection, frames: FrameIterator) -> None:
         for kind, payload in frames:

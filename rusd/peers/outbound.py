@@ -5,13 +5,13 @@ import random
 from collections.abc import Sequence
 from contextlib import suppress
 from enum import Enum
+from functools import partial
 from typing import Final
 
 from rusd.peers.connection import PeerConnection, TransportContext
 from rusd.peers.dial import dial, handshake_on_reverse_connection
 from rusd.peers.errors import (
     HandshakeRejectedError,
-    PeerCallError,
     PeerProtocolError,
     PeerUnreachableError,
 )
@@ -22,10 +22,8 @@ from rusd.peers.protocol import (
     FrameKind,
     PeerMethod,
     RejectReason,
-    RpcRequest,
-    decode_rpc_response,
-    encode_rpc_request,
 )
+from rusd.peers.rpc_client import RpcClient
 from rusd.runtime.backoff import Backoff
 from rusd.runtime.tasks import BackgroundTasks
 
@@ -71,9 +69,9 @@ class RemotePeer:
         self.control = PeerLink(self, ConnectionType.CONTROL)
         self.bulk = PeerLink(self, ConnectionType.BULK)
         self._reverse_dial_tasks = BackgroundTasks()
-        self._pending_calls: dict[int, asyncio.Future[bytes]] = {}
-        self._call_semaphore = asyncio.Semaphore(context.limits.max_calls)
-        self._last_call_id = 0
+        self.calls = RpcClient(
+            member, context.limits, partial(_connection_for, self.control, self.bulk)
+        )
         self._status = _PeerStatus.NEW
         self._logged_errors: set[str] = set()
         """Connection errors that have been logged since the member was last connected."""
@@ -133,7 +131,7 @@ class RemotePeer:
         self.bulk.stop(reason)
         for task in self._reverse_dial_tasks:
             task.cancel()
-        self._fail_calls(reason)
+        self.calls.fail_all(reason)
 
     async def wait_closed(self) -> None:
         """Waits for the tasks of a closed peer to finish. The object must not be used
@@ -197,56 +195,6 @@ class RemotePeer:
                 error=error,
             )
 
-    # --- calls -------------------------------------------------------------------------------
-
-    async def call(self, method: int, body: bytes, timeout: float) -> bytes:
-        """Calls an RPC method on the member, and returns the response body.
-
-        Raises PeerCallError, PeerUnreachableError, or TimeoutError after `timeout` seconds.
-        """
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + timeout
-        async with asyncio.timeout_at(deadline), self._call_semaphore:
-            link = self.bulk if method == PeerMethod.LINK_PROBE else self.control
-            connection = link.connection
-            if connection is None:
-                raise PeerUnreachableError(f"member {self.member:x} is not connected")
-            self._last_call_id += 1
-            call_id = self._last_call_id
-            frame = encode_rpc_request(
-                RpcRequest(call_id, method, max(0.0, deadline - loop.time()), body)
-            )
-            if link is self.control and len(frame) > self.context.limits.max_control_frame_bytes:
-                raise PeerCallError("the call is too large")
-            response: asyncio.Future[bytes] = loop.create_future()
-            self._pending_calls[call_id] = response
-            try:
-                if not connection.enqueue(frame):
-                    raise PeerUnreachableError(f"the send queue to member {self.member:x} is full")
-                connection.flush()
-                return await response
-            finally:
-                # The future's exception refers to this stack frame, so drop the future to avoid a
-                # reference cycle.
-                del self._pending_calls[call_id], response
-
-    def handle_response(self, payload: memoryview) -> None:
-        """Completes the in-flight RPC that a response frame belongs to."""
-        response = decode_rpc_response(payload)
-        future = self._pending_calls.get(response.number)
-        if future is None or future.done():
-            return  # the call has timed out or was cancelled
-        if response.error is not None:
-            future.set_exception(PeerCallError(response.error))
-        else:
-            future.set_result(response.body)
-
-    def _fail_calls(self, reason: str) -> None:
-        for future in self._pending_calls.values():
-            if not future.done():
-                text = f"lost the connection to member {self.member:x}: {reason}"
-                future.set_exception(PeerUnreachableError(text))
-
     # --- link events, which are logged when the status changes -------------------------------
 
     def on_link_connected(self) -> None:
@@ -273,7 +221,7 @@ class RemotePeer:
         connection.
         """
         if link is self.control:
-            self._fail_calls(reason)
+            self.calls.fail_all(reason)
         self.context.on_unreachable(self.member)
         if self._status is _PeerStatus.ACTIVE:
             stats = self.context.peer_stats[self.member]
@@ -450,7 +398,7 @@ class PeerLink:
         """
         for kind, payload in frames:
             if kind == FrameKind.ANSWER:
-                self._peer.handle_response(payload)
+                self._peer.calls.handle_response(payload)
             elif kind == FrameKind.PONG:
                 connection.on_pong()
             elif kind == FrameKind.LEND and self._connection_type == ConnectionType.CONTROL:
@@ -464,3 +412,7 @@ class PeerLink:
             self.connection = None
             self.connected_at = None
             self._peer.on_link_lost(self, reason)
+
+
+def _connection_for(control: PeerLink, bulk: PeerLink, method: int) -> PeerConnection | None:
+    return (bulk if method == PeerMethod.LINK_PROBE else control).connection

@@ -255,7 +255,8 @@ class CommittedHistory(Protocol):
         """
 
 
-@dataclass(frozen=True, slots=True)
+# Their constructors are written out, because generated ones would be interpreted.
+@dataclass(slots=True, init=False)
 class RpcRequest:
     """A peer RPC request. The caller waits `timeout` seconds for the response."""
 
@@ -264,16 +265,27 @@ class RpcRequest:
     timeout: float
     body: bytes
 
+    def __init__(self, number: int, method: int, timeout: float, body: bytes) -> None:
+        self.number = number
+        self.method = method
+        self.timeout = timeout
+        self.body = body
 
-@dataclass(frozen=True, slots=True)
+
+@dataclass(slots=True, init=False)
 class RpcResponse:
     """The response to a peer RPC: `body` on success, or `error` on failure. `number` is the call ID
     of the matching `RpcRequest`.
     """
 
     number: int
-    body: bytes = b""
-    error: str | None = None
+    body: bytes
+    error: str | None
+
+    def __init__(self, number: int, body: bytes = b"", error: str | None = None) -> None:
+        self.number = number
+        self.body = body
+        self.error = error
 
 
 # Frames

@@ -2,21 +2,22 @@
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field, replace
-from functools import partial
+from collections.abc import Callable
+from typing import Final
 
 from rusd.peers.connection import PeerConnection, TransportContext
 from rusd.peers.errors import PeerCallError
 from rusd.peers.protocol import RpcRequest, RpcResponse, encode_rpc_response
+from rusd.runtime.steps import Steps, Task
 
-RpcHandler = Callable[[int, bytes], Awaitable[bytes]]
+_TIMED_OUT: Final = "the call took too long"
+
+RpcHandler = Callable[[int, bytes], Steps[bytes]]
 """An RPC handler. It takes the caller's member ID (0 for a non-member) and the request body, and
 returns the response body.
 """
 
 
-@dataclass(slots=True, eq=False)
 class RpcDispatcher:
     """Runs the RPCs received on one connection, with limits on concurrency and memory.
 
@@ -26,19 +27,20 @@ class RpcDispatcher:
     in one event loop iteration.
     """
 
-    context: TransportContext
-    all_tasks: set[asyncio.Task[None]]
-    """The running RPC handler tasks of all peer connections. The set is shared, so that shutdown
-    can cancel them all.
-    """
-    connection: PeerConnection
-    member: int
-    max_calls: int
-    tasks: set[asyncio.Task[None]] = field(default_factory=set)
-    _running_bytes: int = 0
-    _queue: deque[tuple[RpcRequest, RpcHandler, float]] = field(default_factory=deque)
-    """Queued calls, each with its handler and the event loop time of its arrival."""
-    _queued_bytes: int = 0
+    def __init__(
+        self, context: TransportContext, connection: PeerConnection, member: int, max_calls: int
+    ) -> None:
+        self.context = context
+        self.connection = connection
+        self.member = member
+        self.max_calls = max_calls
+        self._loop = asyncio.get_running_loop()
+        self._running: dict[int, tuple[RpcRequest, Task, asyncio.TimerHandle]] = {}
+        """The calls that have paused, by their `id`, each with the timer of its deadline."""
+        self._running_bytes = 0
+        self._queue: deque[tuple[RpcRequest, RpcHandler, float]] = deque()
+        """Queued calls, each with its handler and the event loop time of its arrival."""
+        self._queued_bytes = 0
 
     def dispatch(self, call: RpcRequest, handler: RpcHandler | None) -> None:
         """Runs `handler` for an incoming RPC, or queues the call if too many are running. A
@@ -48,7 +50,7 @@ class RpcDispatcher:
         if handler is None:
             self._send(RpcResponse(call.number, error=f"unknown method {call.method}"))
         elif self._queue or not self._has_capacity or not self.context.scheduler.try_start_call():
-            self._queue.append((call, handler, asyncio.get_running_loop().time()))
+            self._queue.append((call, handler, self._loop.time()))
             self._queued_bytes += len(call.body)
             if self._is_full(len(self._queue), self._queued_bytes):
                 self.connection.pause()
@@ -62,24 +64,35 @@ class RpcDispatcher:
         """Whether another RPC may start, given the limits on the number and total request size of
         this connection's running RPCs.
         """
-        return not self._is_full(len(self.tasks), self._running_bytes)
+        return not self._is_full(len(self._running), self._running_bytes)
 
     def _is_full(self, calls: int, size: int) -> bool:
         return calls >= self.max_calls or size >= self.context.limits.max_queued_control_bytes
 
     def _start(self, call: RpcRequest, handler: RpcHandler) -> None:
-        self._running_bytes += len(call.body)
-        task = asyncio.create_task(self._run(call, handler))
-        self.tasks.add(task)
-        self.all_tasks.add(task)
-        task.add_done_callback(partial(self._on_call_done, len(call.body)))
+        task = Task(self._run(call, handler), self._loop.call_soon)
+        task.run_step()
+        if not task.is_done:
+            timer = self._loop.call_later(call.timeout, self._time_out, call)
+            self._running[id(call)] = call, task, timer
+            self._running_bytes += len(call.body)
 
-    def _on_call_done(self, size: int, task: asyncio.Task[None]) -> None:
-        self.tasks.discard(task)
-        self.all_tasks.discard(task)
-        self._running_bytes -= size
-        if self._queue:
-            self.context.scheduler.enqueue_dispatcher(self)
+    def _time_out(self, call: RpcRequest) -> None:
+        self._respond(call, RpcResponse(call.number, error=_TIMED_OUT))
+
+    def _respond(self, call: RpcRequest, response: RpcResponse) -> None:
+        self._end(call)
+        self._send(response)
+        self.connection.flush()
+
+    def _end(self, call: RpcRequest) -> None:
+        if id(call) in self._running:
+            _, task, timer = self._running.pop(id(call))
+            task.cancel()
+            timer.cancel()
+            self._running_bytes -= len(call.body)
+            if self._queue:
+                self.context.scheduler.enqueue_dispatcher(self)
 
     def run_step(self) -> bool:
         """Starts the oldest queued call. Returns whether another one can start now."""
@@ -88,21 +101,21 @@ class RpcDispatcher:
         was_full = self._is_full(len(self._queue), self._queued_bytes)
         call, handler, arrived_at = self._queue.popleft()
         self._queued_bytes -= len(call.body)
-        remaining = call.timeout - (asyncio.get_running_loop().time() - arrived_at)
-        if remaining > 0:  # otherwise the caller has already timed out
-            self._start(replace(call, timeout=remaining), handler)
+        call.timeout -= self._loop.time() - arrived_at
+        if call.timeout > 0:  # otherwise the caller has already timed out
+            self._start(call, handler)
         if was_full and not self._is_full(len(self._queue), self._queued_bytes):
             self.connection.resume()
         return bool(self._queue) and self._has_capacity
 
-    async def _run(self, call: RpcRequest, handler: RpcHandler) -> None:
+    def _run(self, call: RpcRequest, handler: RpcHandler) -> Steps[None]:
         try:
-            async with asyncio.timeout(call.timeout):
-                response = RpcResponse(call.number, await handler(self.member, call.body))
+            body = yield from handler(self.member, call.body)
+            response = RpcResponse(call.number, body)
         except PeerCallError as error:
             response = RpcResponse(call.number, error=str(error))
         except TimeoutError:
-            response = RpcResponse(call.number, error="the call took too long")
+            response = RpcResponse(call.number, error=_TIMED_OUT)
         except Exception as error:
             self.context.log.error(
                 "call of remote peer failed",
@@ -111,8 +124,7 @@ class RpcDispatcher:
                 error=error,
             )
             response = RpcResponse(call.number, error="internal error")
-        self._send(response)
-        self.connection.flush()
+        self._respond(call, response)
 
     def _send(self, response: RpcResponse) -> None:
         frame = encode_rpc_response(response)
@@ -125,5 +137,5 @@ class RpcDispatcher:
     def cancel(self) -> None:
         """Cancels all running and queued calls after the connection has closed."""
         self._queue.clear()
-        for task in self.tasks:
-            task.cancel()
+        for call, _, _ in list(self._running.values()):
+            self._end(call)

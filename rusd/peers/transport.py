@@ -16,8 +16,10 @@ They keep dialing it, and prefer a direct connection.
 """
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
+from functools import partial
 from math import inf
+from typing import Any
 
 import rusd
 from rusd.peers.connection import PeerConnection, SecureDialer, TransportContext
@@ -31,7 +33,8 @@ from rusd.peers.stats import PeerStats
 from rusd.raft.message import Message
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.runtime.log import Logger
-from rusd.runtime.tasks import BackgroundTasks
+from rusd.runtime.steps import Steps
+from rusd.runtime.tasks import BackgroundTasks, run_steps
 from rusd.wire.address import join_host_port
 from rusd.wire.listener import FdQuota, Listener, TlsWrapper, with_optional_tls
 
@@ -213,16 +216,24 @@ class PeerTransport:
             connection.flush()
 
     def register_rpc_handler(
-        self, method: int, handler: RpcHandler, *, public: bool = False
+        self,
+        method: int,
+        handler: Callable[[int, bytes], Coroutine[Any, Any, bytes]],
+        *,
+        public: bool = False,
     ) -> None:
         """Registers the handler of an RPC method.
 
         `handler(member, body)` returns the response body or raises PeerCallError. A public method
         can also be called by non-members, which appear as member 0.
         """
-        self._acceptor.rpc_handlers[method] = handler
+        self.register_rpc_steps(method, partial(self._acceptor.rpc_tasks.run, handler))
         if public:
             self._acceptor.public_methods.add(method)
+
+    def register_rpc_steps(self, method: int, handler: RpcHandler) -> None:
+        """Like `register_rpc_handler`, for a frequent method, whose calls get no asyncio task."""
+        self._acceptor.rpc_handlers[method] = handler
 
     async def call(self, member: int, method: int, body: bytes, timeout: float) -> bytes:
         """Calls an RPC method on a member, and returns the response body.
@@ -231,10 +242,15 @@ class PeerTransport:
         and PeerUnreachableError if the member is unreachable or the connection is lost. In the last
         two cases the call may have been executed.
         """
+        async with asyncio.timeout(timeout):
+            return await run_steps(self.call_in_steps(member, method, body, timeout))
+
+    def call_in_steps(self, member: int, method: int, body: bytes, timeout: float) -> Steps[bytes]:
+        """Like `call`, without a task or a timer: the caller must close it after `timeout`."""
         peer = self._peers.get(member)
         if peer is None:
             raise PeerUnreachableError(f"member {member:x} is not known")
-        return await peer.call(method, body, timeout)
+        return peer.calls.call(method, body, timeout)
 
     def register_stream_handler(self, purpose: int, handler: PeerStreamHandler) -> None:
         """Registers the handler for inbound raw byte streams, such as snapshot transfers, whose

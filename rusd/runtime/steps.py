@@ -209,6 +209,9 @@ class _Outcome:
     def wait(self, resume: Callable[[], None]) -> None:
         self._resume = resume
 
+    def stop_waiting(self) -> None:
+        self._resume = None
+
 
 def wait_for(start: StartOperation) -> Steps[Any]:
     """Calls `start` with a callback, and waits for that to be called. Returns the callback's
@@ -217,7 +220,10 @@ def wait_for(start: StartOperation) -> Steps[Any]:
     outcome = _Outcome()
     start(outcome.set)
     if not outcome.results:
-        yield outcome.wait
+        try:
+            yield outcome.wait
+        finally:
+            outcome.stop_waiting()  # the operation must not keep a cancelled task alive
     if isinstance(outcome.results[0], Exception):
         raise outcome.results.pop()
     return outcome.results.pop()

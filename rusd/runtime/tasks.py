@@ -3,9 +3,10 @@
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import ExitStack, closing
 from typing import Any, Protocol, TypeVar
 
-from rusd.runtime.steps import Steps
+from rusd.runtime.steps import Steps, wait_for
 
 T = TypeVar("T")
 
@@ -22,6 +23,24 @@ class BackgroundTasks(set[asyncio.Task[None]]):
         self.add(task)
         task.add_done_callback(self.discard)
         return task
+
+    def run(self, work: Callable[..., Coroutine[Any, Any, T]], *arguments: object) -> Steps[T]:
+        """Runs a coroutine function for `Steps`, and returns its result. Closing cancels it."""
+
+        # A task that ended with the error would be in a cycle with the error's traceback.
+        async def report(done: Callable[[T | Exception], None]) -> None:
+            try:
+                result = await work(*arguments)
+            except Exception as error:
+                done(error)
+            else:
+                done(result)
+
+        with ExitStack() as stack:
+            result: T = yield from wait_for(
+                lambda done: stack.callback(self.start(report(done)).cancel)
+            )
+        return result
 
 
 class BackgroundJob(Protocol):
@@ -100,16 +119,19 @@ class PeriodicTask:
 
 
 async def run_steps(steps: Steps[T], pause_s: float = 0) -> T:
-    """Runs `steps`, with `pause_s` seconds or one event loop iteration between them."""
-    while True:
-        try:
-            wait = next(steps)
-        except StopIteration as finished:
-            result: T = finished.value
-            return result
-        if wait is None:
-            await asyncio.sleep(pause_s)
-        else:
-            resumed = asyncio.Event()
-            wait(resumed.set)
-            await resumed.wait()
+    """Runs `steps`, with `pause_s` seconds or one event loop iteration between them. If it is
+    cancelled, they unwind.
+    """
+    with closing(steps):
+        while True:
+            try:
+                wait = next(steps)
+            except StopIteration as finished:
+                result: T = finished.value
+                return result
+            if wait is None:
+                await asyncio.sleep(pause_s)
+            else:
+                resumed = asyncio.Event()
+                wait(resumed.set)
+                await resumed.wait()

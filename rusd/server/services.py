@@ -155,6 +155,7 @@ class Services:
         )
         self.lease = LeaseService(
             consensus.proposer,
+            consensus.lease_renewer,
             consensus.leases,
             storage.lessor,
             consensus.lease_expirer,
@@ -244,7 +245,7 @@ class Services:
                 self.password_hasher,
                 self._log,
             ).rpcs(),
-            *PrefixQuotaService(self.pipeline, consensus.proposer).rpcs(),
+            *PrefixQuotaService(self.pipeline).rpcs(),
             *self._locks.rpcs(),
             *self._elections.rpcs(),
             *self._health.rpcs(),

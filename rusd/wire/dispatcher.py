@@ -25,7 +25,14 @@ from rusd.wire.memory_budget import (
 )
 from rusd.wire.refusals import Refusals
 from rusd.wire.round_robin import RoundRobinScheduler
-from rusd.wire.service import ClientIdentity, RequestHeaders, UnaryCall, UnaryClient, UnaryMethod
+from rusd.wire.service import (
+    ClientIdentity,
+    RequestHeaders,
+    UnaryCall,
+    UnaryClient,
+    UnaryMethod,
+    fail_on_bug,
+)
 
 _CANCELLED: Final = Status(Code.CANCELLED)
 
@@ -271,15 +278,7 @@ class BatchDispatcher:
                 stats.started[path] += len(calls)
                 if self._withdrawn_calls and not (calls := self._without_withdrawn(calls)):
                     return
-                arrived = calls
-                if self.tracer is not None:
-                    calls = self.tracer(path, calls)
-                for observer in self.observers:
-                    calls = observer(path, arrived, calls)
-                if self.latency is not None:
-                    calls = self.latency.time_calls(path, calls)
-            if self.auditor is not None:
-                calls = self.auditor(method.path, calls)
+            calls = self._run_hooks(method.path, path, calls, requeued=requeued)
             if self.gate is not None and not (calls := self.gate(method.path, calls)):
                 return
             method.handle(calls)
@@ -287,6 +286,33 @@ class BatchDispatcher:
             self._log.exception("handler failed", extra={"path": method.path})
             for connection, stream_id, _, _ in calls:
                 connection.fail(stream_id, Status(Code.INTERNAL, "internal error"))
+
+    def _run_hooks(
+        self, path: str, encoded_path: bytes, arrived: list[UnaryCall], *, requeued: bool
+    ) -> list[UnaryCall]:
+        """Returns the calls as wrapped for tracing, observers, latency and the audit log. A call
+        on which a hook raises fails, and is left out.
+        """
+        calls = arrived
+        try:
+            if not requeued:
+                if self.tracer is not None:
+                    calls = self.tracer(encoded_path, calls)
+                for observer in self.observers:
+                    calls = observer(encoded_path, arrived, calls)
+                if self.latency is not None:
+                    calls = self.latency.time_calls(encoded_path, calls)
+            return calls if self.auditor is None else self.auditor(path, calls)
+        except Exception as bug:
+            if len(arrived) == 1:
+                fail_on_bug(calls[0], bug)
+                return []
+        # No hook executes or completes a call, so each may see it again.
+        return [
+            wrapped
+            for call in arrived
+            for wrapped in self._run_hooks(path, encoded_path, [call], requeued=requeued)
+        ]
 
     def _without_withdrawn(self, calls: list[UnaryCall]) -> list[UnaryCall]:
         """Filters out of `calls` those whose streams have closed (see `withdraw`), and fails them

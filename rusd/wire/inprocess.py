@@ -102,7 +102,17 @@ class InProcessChannel:
             stream.message(message)
             stream.half_close()
             return stream
-        call = _InProcessCall(on_response, origin, head.path, self._dispatcher.stats)
+        return self.call_unary(head, message, on_response, origin)
+
+    def call_unary(
+        self,
+        head: RequestHeaders,
+        message: bytes,
+        on_response: ResponseCallback,
+        origin: InProcessPeer | None,
+    ) -> InProcessCall:
+        """Like `call`, for a unary method."""
+        call = InProcessCall(on_response, origin, head.path, self._dispatcher.stats)
         if head.timeout is not None:
             call.expire_in(head.timeout)
             if head.timeout < _MIN_TIMEOUT_S:
@@ -157,12 +167,12 @@ class _ScheduledWork:
         return False
 
 
-class _InProcessCall(InProcessPeer):
+class InProcessCall(InProcessPeer):
     """A unary gRPC call made from inside the process. It implements `UnaryClient`, so the service
     responds to it exactly as to a network connection.
     """
 
-    __slots__ = ("_deadline_timer", "_on_cancel", "_on_response", "_path", "_stats")
+    __slots__ = ("_deadline_timer", "_is_awaited", "_on_cancel", "_on_response", "_path", "_stats")
 
     identity = identify = None
 
@@ -179,6 +189,7 @@ class _InProcessCall(InProcessPeer):
         self._stats = stats
         stats.open_in_process_calls[path] += 1
         self._on_response: ResponseCallback | None = on_response
+        self._is_awaited = True
         self._on_cancel: Callable[[], None] | None = None
         self._deadline_timer: asyncio.TimerHandle | None = None
 
@@ -192,10 +203,10 @@ class _InProcessCall(InProcessPeer):
         return True  # an in-process caller applies no backpressure
 
     def is_awaiting(self, _stream_id: int) -> bool:
-        return self._on_response is not None
+        return self._is_awaited
 
     def call_on_cancel(self, _stream_id: int, cancel: Callable[[], None]) -> None:
-        if self._on_response is None:
+        if not self._is_awaited:
             cancel()
         else:
             self._on_cancel = cancel
@@ -215,6 +226,15 @@ class _InProcessCall(InProcessPeer):
             self._on_response = _discard_response
             self._finish(_NO_RESPONSE, Code.CANCELLED)
 
+    def abandon(self) -> None:
+        """Tells the service that it may fail the call. Unlike after `cancel`, the outcome is still
+        delivered.
+        """
+        self._is_awaited = False
+        if (on_cancel := self._on_cancel) is not None:
+            self._on_cancel = None
+            on_cancel()
+
     def _finish(self, response: bytes | Status, code: int) -> None:
         on_response = self._on_response
         self._on_response = None
@@ -224,9 +244,7 @@ class _InProcessCall(InProcessPeer):
         if on_response is not None:
             self._stats.open_in_process_calls[self._path] -= 1
             self._stats.record_finished(self._path, code)
-            if self._on_cancel is not None:
-                self._on_cancel()
-                self._on_cancel = None
+            self.abandon()
             on_response(response)
 
 

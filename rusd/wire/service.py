@@ -6,12 +6,13 @@ same event loop iteration. A streaming call is a `ServerStream` paired with a `S
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple, Protocol, TypeAlias
 
 from rusd.runtime.fair_queue import Flow
-from rusd.wire.grpc import Status
+from rusd.wire.grpc import Code, Status
 
 
 class AuthIdentity(NamedTuple):
@@ -24,6 +25,12 @@ class AuthIdentity(NamedTuple):
 
 
 Identify: TypeAlias = Callable[[], AuthIdentity | None]
+
+
+ABANDONED_CALL_CHECK_S: Final = 0.25
+"""How often stuck work drops the calls that are no longer awaited. The hot paths poll for them,
+because `call_on_cancel` would cost more than the call itself.
+"""
 
 
 class Responder(Protocol):
@@ -167,6 +174,17 @@ serialized request). The service responds at any later time with `client.reply(t
 """
 
 
+def fail_on_bug(call: UnaryCall, bug: Exception) -> None:
+    """Logs an unexpected exception, and fails the call that caused it with INTERNAL.
+
+    Every loop over a batch catches its exceptions for this, so that the other calls go on.
+    """
+    client, tag, head, _ = call
+    context = {"message": f"handler failed: {head.path.decode()}", "exception": bug}
+    asyncio.get_running_loop().call_exception_handler(context)
+    client.fail(tag, Status(Code.INTERNAL, "internal error"))
+
+
 @dataclass(frozen=True, slots=True)
 class UnaryMethod:
     """A unary gRPC method, and the function that handles a batch of its calls."""
@@ -174,6 +192,7 @@ class UnaryMethod:
     path: str
     """The method's `:path`, such as "/package.Service/Method"."""
     handle: Callable[[list[UnaryCall]], None]
+    """If it raises, the whole batch fails. See `fail_on_bug`."""
 
 
 class ServerStream(Protocol):

@@ -34,6 +34,7 @@ from tests.sim.archive import SimulatedObjectStore
 from tests.sim.channels import SimulatedCall
 from tests.sim.gray_links import GrayConnection, GrayFault
 from tests.sim.machines import Fiber, Machine, World
+from tests.support.peers.coroutine_calls import CoroutineCalls
 
 Handler = Callable[[int, bytes], Awaitable[bytes]]
 
@@ -310,7 +311,7 @@ class SimulatedNetwork:
         raise PeerUnreachableError(f"{urls}: no member is reachable")
 
 
-class SimulatedPeerTransport:
+class SimulatedPeerTransport(CoroutineCalls):
     """One member's peer transport on the simulated network. It mirrors the interface of
     `PeerTransport`.
     """

@@ -29,6 +29,7 @@ from rusd.peers.errors import PeerUnreachableError
 from rusd.peers.transport import PeerTransport
 from rusd.raft.message import NO_MEMBER, Message
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
+from rusd.runtime.steps import Steps
 from rusd.statemachine.entry import RequestKind
 from rusd.storage.wal import Wal
 from rusd.wire.grpc import Status
@@ -110,6 +111,11 @@ class FaultyTransport:
 
     def send(self, messages: Iterable[Message]) -> None:
         self._real.send([message for message in messages if self.cluster.passes(message)])
+
+    def call_in_steps(self, member: int, method: int, body: bytes, timeout: float) -> Steps[bytes]:
+        if self.cluster.is_cut(self._member, member):
+            raise PeerUnreachableError("cut")
+        return self._real.call_in_steps(member, method, body, timeout)
 
     async def call(self, member: int, method: int, body: bytes, timeout: float) -> bytes:
         if self.cluster.is_cut(self._member, member):

@@ -96,6 +96,20 @@ class ResponseRecorder:
         return self.responses[tag]
 
 
+class CallbackHolder:
+    """A `LeaseHolder` that passes each outcome to a callback."""
+
+    def __init__(self, done: Callable[[int | Exception], None]) -> None:
+        self._done = done
+        self.has_gone = False
+
+    def is_awaiting(self, _lease: int, /) -> bool:
+        return not self.has_gone
+
+    def on_renewed(self, _lease: int, ttl: int | Exception, /) -> None:
+        self._done(ttl)
+
+
 def unary_call(recorder: ResponseRecorder, tag: int, request: Any) -> UnaryCall:
     """Returns a unary call with `request`, which is a protobuf message or raw bytes."""
     message = request if isinstance(request, bytes) else request.SerializeToString()
@@ -199,7 +213,7 @@ class RunningMember(Member):
     async def renew(self, lease: int) -> int | Exception:
         """Renews a lease. Returns its TTL in seconds, 0 if it has expired, or the error."""
         done: asyncio.Future[int | Exception] = asyncio.get_running_loop().create_future()
-        self.consensus.lease_renewer.renew(lease, done.set_result)
+        self.consensus.lease_renewer.renew(lease, CallbackHolder(done.set_result))
         async with asyncio.timeout(WAIT_TIMEOUT_S):
             return await done
 

@@ -36,6 +36,7 @@ from rusd.wire.service import (
 MAX_REJECTED_TARGETS: Final = 16
 """The most lines for a call that changed nothing."""
 _NO_TARGETS: Final = Targets([b""], [])
+_NO_HEADERS: Final = RequestHeaders(b"", {})
 _LOGIN_PATH: Final = "/etcdserverpb.Auth/Authenticate"
 _DENIAL_CODES: Final = (Code.PERMISSION_DENIED, Code.UNAUTHENTICATED)
 _OTHER_DENIALS: Final = (
@@ -87,6 +88,7 @@ class Auditor:
             return calls
         audited: list[UnaryCall] = []
         client: AuditedClient | None = None
+        last_head: RequestHeaders | None = None
         for connection, tag, head, message in calls:
             request: Targets | bytes = self._authenticator.observable(connection, head, message)
             if audits_all:
@@ -98,8 +100,10 @@ class Auditor:
                 connection.pending[tag] = request
                 audited.append((connection, tag, head, message))
                 continue
-            if client is None or connection is not client.connection or head is not client.head:
-                client = AuditedClient(self, path, connection, head)
+            if client is None or connection is not client.connection or head is not last_head:
+                last_head = head
+                # A write can outlive its call, and must not keep its headers.
+                client = AuditedClient(self, path, connection, _NO_HEADERS if audits_all else head)
                 if audits_all:
                     client.caller = self._identify(path, connection, head)
                     self._clients.add(client)

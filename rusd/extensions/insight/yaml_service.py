@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final
 
 from rusd.api import errors
-from rusd.api.decode import parse_calls
+from rusd.api.batch import each_request
 from rusd.api.method_permissions import Access
 from rusd.api.rpc import Audit, Rpc
 from rusd.kubernetes import to_yaml
@@ -50,15 +50,18 @@ class YamlService:
                 client.fail(tag, errors.TOO_LARGE_FOR_YAML)
             else:
                 small.append(call)
-        for client, tag, _, request in parse_calls(small, YamlRequest.FromString):
-            if self._pending_requests >= _MAX_PENDING_REQUESTS:
-                client.fail(tag, errors.REQUEST_TOO_MANY_REQUESTS)
-            else:
-                self._pending_requests += 1
-                future = asyncio.get_running_loop().run_in_executor(
-                    self._executor, _convert_to_yaml, list(request.values)
-                )
-                future.add_done_callback(partial(self._respond, client, tag))
+        each_request(YamlRequest.FromString, self._convert)(small)
+
+    def _convert(self, call: UnaryCall, request: YamlRequest) -> None:
+        client, tag, _, _ = call
+        if self._pending_requests >= _MAX_PENDING_REQUESTS:
+            client.fail(tag, errors.REQUEST_TOO_MANY_REQUESTS)
+        else:
+            self._pending_requests += 1
+            future = asyncio.get_running_loop().run_in_executor(
+                self._executor, _convert_to_yaml, list(request.values)
+            )
+            future.add_done_callback(partial(self._respond, client, tag))
 
     def _respond(self, client: UnaryClient, tag: int, future: "asyncio.Future[list[str]]") -> None:
         self._pending_requests -= 1

@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, TypeVar
 
+from rusd.api.pipeline import RejectedError
 from rusd.auth.errors import AuthError
 from rusd.client import errors, methods
 from rusd.client.errors import StatusError, is_transient
@@ -20,7 +21,7 @@ from rusd.extensions.standby.remote import CALL_TIMEOUT_S, NOT_SENT, RemoteMembe
 from rusd.extensions.standby.source_leases import RenewalDetector
 from rusd.mvcc.store.encoding import varint_at
 from rusd.node.errors import ConnectionLostError, OverloadedError, TimedOutError
-from rusd.node.lease_renewal import NOT_PRIMARY_TTL, LeaseRenewer
+from rusd.node.lease_renewal import LeaseHolder, LeaseRenewer
 from rusd.node.linearizable_read import UNCONFIRMED_READ_ERRORS, await_read
 from rusd.node.read_barrier import ReadBarrier, ReadScope
 from rusd.node.response_header import ResponseHeaderEncoder
@@ -65,8 +66,6 @@ _NOT_APPLIED_MESSAGES: Final = (
 may pass.
 """
 _UNCONFIRMED_ERRORS: Final = (*UNCONFIRMED_READ_ERRORS, FencedError)
-
-RenewalCallback = Callable[[int | Exception], None]
 
 
 def forwards_writes(context: StandbyContext) -> bool:
@@ -256,8 +255,9 @@ class LeaseRouter:
         self.role = context.role
         self._primary_checks = SourceReads(context, monitor, waits_for_copy=False)
         """A renewal must not wait for the copy, or a lagging standby would let leases expire."""
-        self._queued: list[tuple[int, RenewalCallback]] = []
+        self._queued: list[tuple[int, LeaseHolder]] = []
         self._tasks = BackgroundTasks()
+        local.register_router(self._route_renewal)
 
     def stop(self) -> None:
         """Abandons the pending renewals, at shutdown."""
@@ -266,28 +266,17 @@ class LeaseRouter:
             task.cancel()
 
     @property
-    def renewal_rejection(self) -> Status | None:
-        """The error for renewals on a standby that does not forward them; otherwise None."""
+    def _rejects_renewals(self) -> bool:
         role = self.role
         is_following = role.is_standby and role.state.phase != pb.PROMOTING
-        return READ_ONLY if is_following and not forwards_writes(self._context) else None
+        return is_following and not forwards_writes(self._context)
 
-    def renew(self, lease: int, done: RenewalCallback) -> None:
-        """Renews a lease, like `LeaseRenewer.renew`. The caller has checked the permissions."""
-
-        def on_local_result(ttl: int | Exception) -> None:
-            if ttl == NOT_PRIMARY_TTL:
-                self._enqueue(lease, done)
-            else:
-                done(ttl)
-
-        if self.role.is_writable:
-            self._local.renew(lease, on_local_result)
-        else:
-            self._enqueue(lease, done)
-
-    def _enqueue(self, lease: int, done: RenewalCallback) -> None:
-        self._queued.append((lease, done))
+    def _route_renewal(self, lease: int, holder: LeaseHolder) -> None:
+        """Holds, forwards or rejects a renewal. The caller has checked the permissions."""
+        if self._rejects_renewals:
+            holder.on_renewed(lease, RejectedError(READ_ONLY))
+            return
+        self._queued.append((lease, holder))
         if len(self._queued) == 1:
             self._tasks.start(self._renew_queued())
 
@@ -300,7 +289,7 @@ class LeaseRouter:
         leases = list(dict.fromkeys(lease for lease, _ in waiting))
         deadline = now() + HOLD_TIMEOUT_S
         backoff = Backoff(RETRY_INTERVAL_S, MAX_RETRY_INTERVAL_S)
-        while now() < deadline and self.renewal_rejection is None:
+        while now() < deadline and not self._rejects_renewals:
             pause_s = RETRY_INTERVAL_S
             with suppress(*EXPECTED_ERRORS, *_UNCONFIRMED_ERRORS):
                 member = _source_for_writes(context, self._monitor)
@@ -315,16 +304,18 @@ class LeaseRouter:
                     await self._reads.confirm(ReadScope.CLUSTER)
                     await await_read(self._primary_checks.wait)
                     if role.state.session == session:
-                        for lease, done in waiting:
-                            done(renewed[lease])
+                        for lease, holder in waiting:
+                            holder.on_renewed(lease, renewed[lease])
                         return
             await context.wait_until(lambda: role.is_writable, pause_s)
             if role.is_writable:
-                for lease, done in waiting:
-                    self.renew(lease, done)
+                for lease, holder in waiting:
+                    self._local.renew(lease, holder)
                 return
-        for _, done in waiting:
-            done(TimedOutError())
+            if not any(holder.is_awaiting(lease) for lease, holder in waiting):
+                break
+        for lease, holder in waiting:
+            holder.on_renewed(lease, TimedOutError())
 
     async def time_to_live(
         self, request: rpc.LeaseTimeToLiveRequest

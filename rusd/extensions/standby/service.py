@@ -1,11 +1,12 @@
 """The Standby service, which `rusd standby` and other rusd clusters call."""
 
 from collections.abc import Awaitable, Callable
+from copy import copy
 from functools import partial
 from typing import Any, Final
 
 from rusd.api import errors
-from rusd.api.decode import parse_calls
+from rusd.api.batch import each_request
 from rusd.api.method_permissions import Access
 from rusd.api.pipeline import Pipeline, Read
 from rusd.api.rpc import Audit, Rpc
@@ -40,7 +41,7 @@ class StandbyService:
         """Returns the service's RPCs."""
 
         def command(method: Method[Any, Any], handler: _Handler, route: str) -> Rpc:
-            handle = partial(self._handle, method, handler)
+            handle = each_request(method.request.FromString, partial(self._handle, method, handler))
             return Rpc(method.path, handle, Access.ROOT, Audit.ALL, route)
 
         read = Read(
@@ -68,15 +69,18 @@ class StandbyService:
         for task in self._tasks:
             task.cancel()
 
-    def _handle(self, method: Method[Any, Any], handler: _Handler, calls: list[UnaryCall]) -> None:
+    def _handle(
+        self, method: Method[Any, Any], handler: _Handler, call: UnaryCall, request: Any
+    ) -> None:
+        client, tag, _, _ = call
         # These may hash the whole database.
         cost = int(method in (standby_methods.PROMOTE, standby_methods.FOLLOW))
-        for connection, stream, _, request in parse_calls(calls, method.request.FromString):
-            if cost and self._running_checks >= _MAX_RUNNING_CHECKS:
-                connection.fail(stream, errors.REQUEST_TOO_MANY_REQUESTS)
-            else:
-                self._running_checks += cost
-                self._tasks.start(self._serve(connection, stream, handler, request, cost))
+        if cost and self._running_checks >= _MAX_RUNNING_CHECKS:
+            client.fail(tag, errors.REQUEST_TOO_MANY_REQUESTS)
+        else:
+            self._running_checks += cost
+            request.DiscardUnknownFields()  # the command outlives its call; a copy frees them
+            self._tasks.start(self._serve(client, tag, handler, copy(request), cost))
 
     async def _serve(
         self, caller: Responder, tag: int, handler: _Handler, request: object, cost: int

@@ -725,6 +725,7 @@ class CallTable:
         self._calls.update(remaining)
         streams.abandoned_call_count = 0
         self.backpressure.clear()
+        self.last_route = None  # a write in the log keeps this table, and must not keep headers
         self.next_deadline = NO_DEADLINE
         # Close in batches: there may be thousands of streams, each with a handler to call.
         messages = self._dispatcher.message_scheduler

@@ -17,6 +17,7 @@ from rusd.raft.progress import Inflights, Progress, ProgressState
 from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.lessor import LeaseExpireRequest, Lessor
 from rusd.wire.service import Responder
+from tests.support.peers.coroutine_calls import CoroutineCalls
 
 COMMIT = 10
 """The initial commit index, up to which every member has the log."""
@@ -91,7 +92,7 @@ class ScriptedReplica:
             callback()
 
 
-class ScriptedPeers:
+class ScriptedPeers(CoroutineCalls):
     """A `PeerTransport` on which `respond(member, method, body)` serves the outgoing calls."""
 
     def __init__(self, respond: Callable[[int, int, bytes], Awaitable[bytes]]) -> None:

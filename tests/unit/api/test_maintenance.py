@@ -135,8 +135,10 @@ async def test_concurrent_defragment_calls_share_one_online_run(
 
         monkeypatch.setattr(Engine, "compact", blocked_compact)
         recorder = ResponseRecorder()
-        service.service.defragment([unary_call(recorder, 1, DefragmentRequest())])
-        service.service.defragment([unary_call(recorder, 2, DefragmentRequest())])
+        defragment = service.member.services.rpcs["/etcdserverpb.Maintenance/Defragment"].handler
+        assert callable(defragment)
+        defragment([unary_call(recorder, 1, DefragmentRequest())])
+        defragment([unary_call(recorder, 2, DefragmentRequest())])
         await service.put(b"b")
         assert (await service.status()).header.revision == 3
         assert not recorder.responses

@@ -4,7 +4,7 @@ import asyncio
 import struct
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -17,9 +17,10 @@ from rusd.pb.rpc_pb2 import LeaseRevokeRequest, LeaseTimeToLiveRequest, LeaseTim
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import PeerMethod
 from rusd.raft.message import MessageKind
+from rusd.runtime.tasks import run_steps
 from rusd.statemachine.alarms import FencedError
 from tests.support.inprocess_cluster import ClusterMember, InProcessCluster, inprocess_cluster
-from tests.support.inprocess_member import ResponseRecorder, until
+from tests.support.inprocess_member import CallbackHolder, ResponseRecorder, until
 from tests.support.node.scripted import ScriptedLeases, ScriptedPeers
 from tests.support.node.virtual_time import in_virtual_time
 
@@ -57,7 +58,7 @@ async def forward_renewal(
 ) -> asyncio.Future[bytes]:
     """Delivers a follower's renewal, and returns once the leader responds or waits for a round."""
     renewer = leader.consensus.lease_renewer
-    renewal = asyncio.ensure_future(renewer._serve_renew(sender, struct.pack(">qq", term, lease)))
+    renewal = asyncio.ensure_future(run_steps(renewer._serve_renew(sender, int64s(term, lease))))
     batcher = leader.consensus.read_index
     await until(lambda: renewal.done() or batcher.pending_count, "the leader handles it")
     return renewal
@@ -110,7 +111,9 @@ async def test_read_index_of_the_previous_leader_does_not_confirm_leadership(
     member.stall_apply()
     await cluster[1].write(b"unapplied")
     await until(lambda: member.raw_node.commit == cluster[1].raw_node.last_index, "it is committed")
-    confirmation = asyncio.ensure_future(member.consensus.lease_renewer._confirm_leadership())
+    confirmation = asyncio.ensure_future(
+        run_steps(member.consensus.lease_renewer._confirm_leadership())
+    )
     await until(lambda: member.consensus.read_index._reads_awaiting_apply, "the read is confirmed")
     cluster.drop_messages(MessageKind.APPEND_REPLY, 2)
     cluster[1].raw_node.transfer_leader(2)
@@ -230,6 +233,7 @@ class Renewals(ScriptedLeases):
         super().__init__({7: 60, 8: 30}, voters=1, leader=leader)
         self.lessor.attach(7, b"key")
         self.barrier = AsyncMock(is_open=False)
+        self.barrier.wait = Mock(side_effect=lambda _, done: done(None))
         self.forwarded = AsyncMock()
         self.peers = ScriptedPeers(self.forwarded)
         peers: Any = self.peers
@@ -242,9 +246,13 @@ class Renewals(ScriptedLeases):
         """Returns the results within 10 s."""
         results: list[int | Exception] = []
         for lease in leases:
-            self.renewer.renew(lease, results.append)
+            self.renewer.renew(lease, CallbackHolder(results.append))
         await asyncio.sleep(10)
         return [each if isinstance(each, int) else type(each) for each in results]
+
+
+async def never_respond(*_: object) -> None:
+    await asyncio.Event().wait()
 
 
 def int64s(*numbers: int) -> bytes:
@@ -254,15 +262,41 @@ def int64s(*numbers: int) -> bytes:
 @in_virtual_time
 async def test_follower_forwards_each_lease_once_per_call_and_retries() -> None:
     member = Renewals(leader=2)
-    member.forwarded.side_effect = [PeerUnreachableError, PeerCallError, int64s(60, 0), int64s(30)]
-    assert await member.renew(*[7] * 9999, -9, 8) == [*[60] * 9999, 0, 30]
-    bodies = [int64s(1, 7, -9)] * 3 + [int64s(1, 8)]
+    member.forwarded.side_effect = [PeerUnreachableError, int64s(30), PeerCallError, int64s(60, 0)]
+    assert await member.renew(*[7] * 9999, -9, 8) == [30, *[60] * 9999, 0]
+    bodies = [int64s(1, 7, -9), int64s(1, 8), int64s(1, 7, -9), int64s(1, 7, -9)]
     calls = [call.args for call in member.forwarded.call_args_list]
     assert calls == [(2, PeerMethod.KEEP_ALIVE, body) for body in bodies]
-    member.forwarded.side_effect = TimeoutError
+    member.forwarded.side_effect = never_respond
     assert await member.renew(7, 8) == [TimedOutError] * 2
     member.replica.elect(0)
     assert await member.renew(7) == [NoLeaderError]
+
+
+@in_virtual_time
+async def test_renewal_of_a_holder_that_has_gone_ends_alone() -> None:
+    member = Renewals(leader=0)
+    results: list[int | Exception] = []
+    gone = CallbackHolder(results.append)
+    member.renewer.renew(7, gone)
+    member.renewer.renew(8, CallbackHolder(results.append))
+    gone.has_gone = True
+    await asyncio.sleep(1)
+    assert isinstance(results.pop(), TimedOutError)
+    member.forwarded.return_value = int64s(60, 30)
+    member.replica.elect(2)
+    await asyncio.sleep(10)
+    assert results == [30]
+
+
+@in_virtual_time
+async def test_renewal_goes_to_the_router_unless_the_cluster_is_the_primary() -> None:
+    member = Renewals(leader=2)
+    member.renewer.register_router(lambda lease, holder: holder.on_renewed(lease, 99))
+    member.forwarded.return_value = int64s(60, NOT_PRIMARY_TTL)
+    assert await member.renew(7, 8) == [60, 99]
+    member.role.is_writable = False
+    assert await member.renew(7) == [99]
 
 
 @pytest.mark.parametrize("is_open", [True, False])
@@ -271,10 +305,12 @@ async def test_leader_renews_leases_only_as_the_confirmed_primary(is_open: bool)
     member = Renewals()
     member.barrier.is_open = is_open
     assert await member.renew(7, 9, 8) == [60, 0, 30]
-    scopes = [call.args[0] for call in member.barrier.confirm.call_args_list]
+    scopes = [call.args[0] for call in member.barrier.wait.call_args_list]
     assert scopes == ([] if is_open else [ReadScope.LIVENESS])
     member.role.is_writable = False
-    assert await member.renew(7, 8) == [NOT_PRIMARY_TTL] * 2
+    assert await member.renew(7, 8) == [FencedError] * 2
+    keep_alive = member.peers.handlers[PeerMethod.KEEP_ALIVE]
+    assert await keep_alive(2, int64s(1, 7)) == int64s(NOT_PRIMARY_TTL)
     assert member.lessor.renewed_count == 2
 
 
@@ -295,7 +331,7 @@ async def test_unconfirmed_renewal_extends_the_lease_only_while_applying_is_dela
     member.replica.is_apply_delayed = is_delayed
     member.replica.is_ready_leader = is_ready
     member.role.is_writable = is_writable
-    member.barrier.confirm.side_effect = ReadTimeoutError
+    member.barrier.wait.side_effect = ReadTimeoutError
     await asyncio.sleep(10)
     with pytest.raises(PeerCallError, match="ReadTimeoutError"):
         await member.peers.handlers[PeerMethod.KEEP_ALIVE](2, int64s(0, 9, 7))
@@ -322,7 +358,7 @@ async def test_renewal_of_shortened_leases_waits_for_their_checkpoint(is_applied
         proposal.fail(0, errors.TIMEOUT)
         with pytest.raises(PeerCallError, match="LeaderChangedError"):
             await renewal
-    member.barrier.confirm.assert_not_called()
+    member.barrier.wait.assert_not_called()
 
 
 @in_virtual_time
@@ -340,7 +376,7 @@ async def test_time_to_live_comes_from_the_confirmed_leader() -> None:
     ):
         assert await member.renewer.time_to_live(request) == expected
         assert time_to_live(member.lessor, request) == expected
-    member.barrier.confirm.side_effect = ReadTimeoutError
+    member.barrier.wait.side_effect = ReadTimeoutError
     with pytest.raises(TimedOutError):
         await member.renewer.time_to_live(LeaseTimeToLiveRequest(ID=7))
     with pytest.raises(PeerCallError):

@@ -2,10 +2,8 @@
 
 from unittest.mock import AsyncMock, Mock
 
-from rusd.node.lease_renewal import NOT_PRIMARY_TTL
 from rusd.node.primary import LocalLeases, PrimaryAvailability
 from rusd.node.read_barrier import ReadScope
-from rusd.statemachine.alarms import FencedError
 from rusd.statemachine.entry import MEMBER_IDENTITY
 from rusd.statemachine.lessor import Lessor
 from rusd.wire.grpc import Code
@@ -30,15 +28,6 @@ def test_stored_passwords_are_never_outdated() -> None:
         0,
     )
     assert not availability.accepts_token(MEMBER_IDENTITY, b"/etcdserverpb.KV/Range")
-
-
-def test_renewal_under_a_fence_fails() -> None:
-    renewer = Mock(renew=lambda lease, done: done({1: 60, 2: 0, 3: NOT_PRIMARY_TTL}[lease]))
-    results: list[int | Exception] = []
-    for lease in 1, 2, 3:
-        LocalLeases(Lessor(lambda: 0.0), renewer, Mock()).renew(lease, results.append)
-    assert results[:2] == [60, 0]
-    assert isinstance(results[2], FencedError)
 
 
 async def test_leases_are_listed_after_the_read_barrier() -> None:

@@ -1,0 +1,98 @@
+"""Sends RPCs to one member, and matches the responses."""
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import Protocol
+
+from rusd.peers.connection import PeerConnection
+from rusd.peers.errors import PeerCallError, PeerUnreachableError
+from rusd.peers.limits import PeerLimits
+from rusd.peers.protocol import PeerMethod, RpcRequest, decode_rpc_response, encode_rpc_request
+from rusd.peers.rpc_server import RpcHandler
+from rusd.runtime.steps import Steps, wait_for
+
+
+class PeerCalls(Protocol):
+    """The RPC methods of `PeerTransport`. Compiled code that named that class would reject the
+    simulator's transport.
+    """
+
+    def register_rpc_steps(self, method: int, handler: RpcHandler) -> None: ...
+
+    def call_in_steps(
+        self, member: int, method: int, body: bytes, timeout: float
+    ) -> Steps[bytes]: ...
+
+    async def call(self, member: int, method: int, body: bytes, timeout: float) -> bytes: ...
+
+
+class RpcClient:
+    """The RPCs to one member. Beyond `max_calls` in flight, they wait in the order of arrival."""
+
+    def __init__(
+        self,
+        member: int,
+        limits: PeerLimits,
+        connection_for: Callable[[int], PeerConnection | None],
+    ) -> None:
+        """`connection_for` returns the connection for an RPC method, if there is one now."""
+        self._member = member
+        self._limits = limits
+        self._connection_for = connection_for
+        self._loop = asyncio.get_running_loop()
+        self._last_call_id = 0
+        self._admitted_count = 0
+        self._queued: dict[int, Callable[[], None]] = {}
+        self._sent: dict[int, Callable[[bytes | Exception], None]] = {}
+
+    def call(self, method: int, body: bytes, timeout: float) -> Steps[bytes]:
+        """Implements `PeerTransport.call_in_steps`."""
+        deadline = self._loop.time() + timeout
+        self._last_call_id += 1
+        call_id = self._last_call_id
+        try:
+            if self._admitted_count < self._limits.max_calls:
+                self._admitted_count += 1
+            else:
+                yield from wait_for(partial(self._queued.__setitem__, call_id))
+            request = RpcRequest(call_id, method, max(0.0, deadline - self._loop.time()), body)
+            response: bytes = yield from wait_for(partial(self._send, request))
+            return response
+        finally:
+            self._forget(call_id)
+
+    def _send(self, request: RpcRequest, done: Callable[[bytes | Exception], None]) -> None:
+        connection = self._connection_for(request.method)
+        if connection is None:
+            raise PeerUnreachableError(f"member {self._member:x} is not connected")
+        frame = encode_rpc_request(request)
+        is_large = len(frame) > self._limits.max_control_frame_bytes
+        if is_large and request.method != PeerMethod.LINK_PROBE:
+            raise PeerCallError("the call is too large")
+        if not connection.enqueue(frame):
+            raise PeerUnreachableError(f"the send queue to member {self._member:x} is full")
+        self._sent[request.number] = done
+        connection.flush()
+
+    def _forget(self, call_id: int) -> None:
+        self._sent.pop(call_id, None)
+        if self._queued.pop(call_id, None) is not None:
+            return
+        if self._queued:  # the oldest takes this call's place
+            self._loop.call_soon(self._queued.pop(next(iter(self._queued))))
+        else:
+            self._admitted_count -= 1
+
+    def handle_response(self, payload: memoryview) -> None:
+        """Completes the RPC that a response frame belongs to, unless that was cancelled."""
+        response = decode_rpc_response(payload)
+        if (done := self._sent.pop(response.number, None)) is not None:
+            done(response.body if response.error is None else PeerCallError(response.error))
+
+    def fail_all(self, reason: str) -> None:
+        """Fails the RPCs that were sent, because their connection is lost."""
+        sent = self._sent
+        self._sent = {}
+        for done in sent.values():
+            done(PeerUnreachableError(f"lost the connection to member {self._member:x}: {reason}"))
