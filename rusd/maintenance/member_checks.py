@@ -79,7 +79,9 @@ def check_quarantine(config: Config) -> Iterator[Finding]:
     data that was replaced, in the data directory and in `--wal-dir`.
     """
     try:
-        paths = [path for each in _directories(config) for path in list_directory(each, "aside-*")]
+        paths = [
+            path for each in _directories(config) for path in list_directory(each, "quarantine-*")
+        ]
     except OSError as error:
         raise IncompleteCheckError(DoctorCheck.QUARANTINE, str(error)) from None
     for path in sorted(paths):

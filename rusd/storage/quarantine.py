@@ -3,7 +3,7 @@
 The file member/DIVERGED keeps a member out of the cluster, also after a restart. Such a member may
 have acknowledged writes that the cluster has lost, or may have lost entries or votes that it
 acknowledged. Its data is never deleted: `rusd.membership.startup` moves it to a quarantine
-directory, `aside-<time>`.
+directory, `quarantine-<time>`.
 """
 
 import json
@@ -31,7 +31,7 @@ database becomes unreadable (see `rusd.membership.local`).
 """
 _DIVERGED_FILE: Final = "member/DIVERGED"
 _CORRUPT_FILE: Final = "member/CORRUPT"
-_QUARANTINE_PREFIX: Final = "aside-"
+_QUARANTINE_PREFIX: Final = "quarantine-"
 _QUARANTINE_NAME_FORMAT: Final = f"{_QUARANTINE_PREFIX}%Y%m%dT%H%M%SZ"
 _MIN_QUARANTINE_INTERVAL_S: Final = 24 * 3600
 _MAX_QUARANTINE_DIRS: Final = 3

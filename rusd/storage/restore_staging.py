@@ -27,7 +27,7 @@ from rusd.storage.wal import read_intact_frames
 
 _STAGING_DIR: Final = "restore.part"
 _NO_DATA: Final = ("lost+found", _STAGING_DIR)
-_UNRELATED_TO_MEMBER: Final = (*_NO_DATA, "aside-*", "standby", "fixtures", "CONFLICT.*")
+_UNRELATED_TO_MEMBER: Final = (*_NO_DATA, "quarantine-*", "standby", "fixtures", "CONFLICT.*")
 """What may remain when `member/` is deleted: earlier copies of the data, self-signed certificates,
 and messages of `rusd conflict`. A restore leaves them alone.
 """

@@ -24,7 +24,7 @@ def last_wal_directory(data_dir: Path, wal: str) -> Path:
     is used.
     """
     data_dir = data_dir.resolve()
-    is_quarantine = data_dir.name.startswith("aside-")
+    is_quarantine = data_dir.name.startswith("quarantine-")
     path_file = data_dir / _WAL_PATH_FILE
     if not wal and exists(path_file):
         wal = path_file.read_text(encoding="utf-8").rstrip("\n")

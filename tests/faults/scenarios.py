@@ -338,7 +338,7 @@ class Quarantine(Scenario):
 
     def check_diagnosis(self, bed: Testbed) -> None:
         """Requires one quarantine directory to have both the database and the WAL."""
-        names = {path.parts[-4] for path in bed.victim.data_dir.glob("aside-*/member/*/*.sst")}
+        names = {path.parts[-4] for path in bed.victim.data_dir.glob("quarantine-*/member/*/*.sst")}
         segments = [path for name in names for path in bed.disk.root.glob(f"*/{name}/**/*.log")]
         require(self.corrupt_segment in [each.read_bytes() for each in segments], "data was lost")
 

@@ -17,7 +17,7 @@ REGRESSIONS = {
     "optional-calls": ("startup", r"^unsupported-lasting .* #0$"),
     "commit-before-snapshot": ("snapshot-install", r"^kill at create .*member/CURRENT.next"),
     "unsynced-snapshot": ("snapshot-install", r"^EIO at sync .*keyspace-.*sst #[12]$"),
-    "empty-quarantine": ("quarantine", r"^kill at mkdir ./data/aside"),
+    "empty-quarantine": ("quarantine", r"^kill at mkdir ./data/quarantine"),
     "split-quarantine": ("quarantine-wal-dir", r"^kill at rename ./(data/member|wal/.*log) "),
     "backup-name": ("backup", r"^short at write ./backup.* #0$"),
 }

@@ -51,7 +51,7 @@ def wait_unhealthy(member: Member, text: str) -> None:
 
 
 def quarantined(member: Member) -> list[Path]:
-    return list(member.data_dir.glob("aside-*"))
+    return list(member.data_dir.glob("quarantine-*"))
 
 
 def wait_one_cluster(cluster: Cluster) -> None:

@@ -185,7 +185,7 @@ def test_corrupt_values_fail_reads_and_the_member_is_replaced(
         assert len(hashes) == 1
         assert corrupted.wait_ready().get("/readyz") == b"ok\n"
         wait_for_verdicts(leader, checksums="ok", quarantine="problem")
-        (quarantine,) = corrupted.data_dir.glob("aside-*")
+        (quarantine,) = corrupted.data_dir.glob("quarantine-*")
         quarantine.rename(tmp_path / "quarantine")
         wait_for_verdicts(leader, quarantine="ok")
 
@@ -212,9 +212,9 @@ def test_repeated_corruption_stops_the_member_on_the_same_day_and_is_repaired_la
         corrupted.wait_ready()
         corrupt_wal()
         assert corrupted.wait_exit() == 1
-        (quarantine,) = corrupted.data_dir.glob("aside-*")
+        (quarantine,) = corrupted.data_dir.glob("quarantine-*")
         assert f"move {quarantine} away" in corrupted.log.splitlines()[-1]
-        quarantine.rename(quarantine.with_name("aside-20200101T000000Z"))
+        quarantine.rename(quarantine.with_name("quarantine-20200101T000000Z"))
         corrupted.launch()
         wait_for(lambda: has_rejoined(2), 60, "the rejoin, years later")
 

@@ -46,7 +46,7 @@ def test_failover_from_a_killed_leader_precedes_the_election_timeout(tmp_path: P
         leader.wait_ready()
         response = call_member(leader, rpc.RangeRequest(key=b"k"), rpc.RangeResponse, seconds=20)
         assert [kv.value for kv in response.kvs] == [b"new"]
-        (quarantine,) = leader.data_dir.glob("aside-*")
+        (quarantine,) = leader.data_dir.glob("quarantine-*")
         assert {each.name for each in quarantine.glob("member/*")} >= {"FORMAT", "DIVERGED"}
 
 

@@ -49,7 +49,7 @@ def test_members_keep_their_data_until_missing_wal_disks_are_mounted(
             (member.directory / "log-disk").rename(member.directory / "mount-point")
             (member.directory / "unmounted").rename(member.directory / "log-disk")
         cluster.start()  # the waiting processes notice the mount
-        assert not list(tmp_path.glob("*/data/aside-*"))
+        assert not list(tmp_path.glob("*/data/quarantine-*"))
         assert [_value(member) for member in cluster.members] == [b"v"] * 3
 
 

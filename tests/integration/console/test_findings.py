@@ -10,7 +10,7 @@ from tests.support.members import running_member, rusd_command
 
 def test_console_shows_a_finding_with_its_remedy(tmp_path: Path, open_page: OpenPage) -> None:
     with running_member(rusd_command(), tmp_path) as member:
-        path = member.data_dir / "aside-20260101T000000Z"
+        path = member.data_dir / "quarantine-20260101T000000Z"
         path.mkdir()
         page = open_page(f"{member.client_url}/console")
         problems = page.locator(".problems")

@@ -78,7 +78,7 @@ async def test_peer_url_check_reports_flags_that_differ_from_the_membership(tmp_
 
 async def test_quarantine_check_names_directories_in_data_and_wal_dir(tmp_path: Path) -> None:
     async with running(tmp_path / "data", f"--wal-dir={tmp_path / 'wal'}") as member:
-        paths = [tmp_path / parent / "aside-20260101T000000Z" for parent in ("data", "wal")]
+        paths = [tmp_path / parent / "quarantine-20260101T000000Z" for parent in ("data", "wal")]
         for path in paths:
             path.mkdir()
         assert [each.message for each in findings(member, DoctorCheck.QUARANTINE)] == [

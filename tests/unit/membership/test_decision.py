@@ -561,10 +561,10 @@ DECISION_CASES = {
         text="no identity",
     ),
     "corrupt again": DecisionCase(
-        replace(CORRUPT, previous_quarantine_dir=Path("aside-1")),
+        replace(CORRUPT, previous_quarantine_dir=Path("quarantine-1")),
         [running_peer(1, is_verified=True)],
         Refuse,
-        text="move aside-1 away",
+        text="move quarantine-1 away",
     ),
     "stale, verified copy": DecisionCase(STALE, [running_peer(1, is_verified=True)], Rejoin),
     "stale, copy conflicts": DecisionCase(

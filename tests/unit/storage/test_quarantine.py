@@ -22,7 +22,11 @@ from rusd.storage.quarantine import (
 )
 from tests.support.storage.system_calls import record_syncs
 
-OLD_QUARANTINE_DIRS = ("aside-20200101T000000Z", "aside-20210101T000000Z", "aside-20220101T000000Z")
+OLD_QUARANTINE_DIRS = (
+    "quarantine-20200101T000000Z",
+    "quarantine-20210101T000000Z",
+    "quarantine-20220101T000000Z",
+)
 
 
 @pytest.mark.parametrize(
@@ -48,7 +52,7 @@ def test_recent_quarantine_blocks_another_only_if_caused_by_corruption(tmp_path:
 
 
 def test_directory_of_an_interrupted_quarantine_blocks_nothing(tmp_path: Path) -> None:
-    (tmp_path / time.strftime("aside-%Y%m%dT%H%M%SZ", time.gmtime())).mkdir()
+    (tmp_path / time.strftime("quarantine-%Y%m%dT%H%M%SZ", time.gmtime())).mkdir()
     assert blocking_quarantine_dir(tmp_path, time.time()) is None
 
 
@@ -99,7 +103,7 @@ def test_quarantines_in_the_same_second_each_keep_their_own_wal(tmp_path: Path) 
         (wal / "1-1.log").write_text(text)
         move_to_quarantine(data, str(wal), 0)
     kept = {path.name: (path / "1-1.log").read_text() for path in wal.iterdir()}
-    assert kept == {"aside-19700101T000000Z": "first", "aside-19700101T000001Z": "second"}
+    assert kept == {"quarantine-19700101T000000Z": "first", "quarantine-19700101T000001Z": "second"}
     assert {path.name for path in data.iterdir()} == {"member", *kept}
 
 
@@ -143,14 +147,14 @@ def test_quarantine_durably_moves_the_database_then_the_wal_then_its_id(
         (tmp_path / name).mkdir(parents=True)
     syncs = record_syncs(monkeypatch, tmp_path)
     name = move_to_quarantine(tmp_path / "data", str(tmp_path / "wal"), 0).name
-    assert [each.replace(name, "aside") for each in syncs[:9]] == [
-        "data/aside: member",
-        "data: aside",
-        "wal: 1-1.log IDENTITY WAL-ID aside",
-        "wal/aside: 1-1.log",
-        "wal: IDENTITY WAL-ID aside",
-        "wal/aside: 1-1.log IDENTITY",
-        "wal: WAL-ID aside",
-        "wal/aside: 1-1.log IDENTITY WAL-ID",
-        "wal: aside",
+    assert [each.replace(name, "quarantine") for each in syncs[:9]] == [
+        "data/quarantine: member",
+        "data: quarantine",
+        "wal: 1-1.log IDENTITY WAL-ID quarantine",
+        "wal/quarantine: 1-1.log",
+        "wal: IDENTITY WAL-ID quarantine",
+        "wal/quarantine: 1-1.log IDENTITY",
+        "wal: WAL-ID quarantine",
+        "wal/quarantine: 1-1.log IDENTITY WAL-ID",
+        "wal: quarantine",
     ]

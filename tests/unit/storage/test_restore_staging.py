@@ -39,7 +39,7 @@ async def test_restore_writes_only_inside_the_volume(
     volume = tmp_path / "volume"
     link = tmp_path / "link"
     wal = wal and str(tmp_path / wal)
-    kept = [volume / name for name in ("lost+found", "aside-1", "fixtures")]
+    kept = [volume / name for name in ("lost+found", "quarantine-1", "fixtures")]
     for directory in kept:
         directory.mkdir(parents=True)
     link.symlink_to(volume)

@@ -25,9 +25,9 @@ from tests.support.storage.system_calls import record_syncs
         ("data", "", "", "data/member/wal"),
         ("data", "recorded\n", "", "recorded"),
         ("data", "recorded\n", "flag", "flag"),
-        ("aside-1", None, "", "aside-1/member/wal"),
-        ("aside-1", "recorded\n", "", "recorded/aside-1"),
-        ("aside-1", None, "flag/aside-1", "flag/aside-1"),
+        ("quarantine-1", None, "", "quarantine-1/member/wal"),
+        ("quarantine-1", "recorded\n", "", "recorded/quarantine-1"),
+        ("quarantine-1", None, "flag/quarantine-1", "flag/quarantine-1"),
     ],
 )
 def test_last_wal_directory_is_the_flag_or_its_recorded_value(

@@ -13,7 +13,7 @@ from typing import Final
 from tests.support.members import Member
 from tests.support.overload import memory_bytes
 
-QUARANTINE_PATTERN: Final = "aside-*"
+QUARANTINE_PATTERN: Final = "quarantine-*"
 """The directories of quarantined data, which only an operator deletes."""
 _INTERVAL_S: Final = 5.0
 _NOISE: Final = {"memory MiB": 16, "descriptors": 8, "threads": 3, "disk MiB": 64}
