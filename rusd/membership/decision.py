@@ -407,7 +407,7 @@ def _decide_without_data(
         return Wait(
             "this member's data was quarantined, so it will not bootstrap a new cluster, and no "
             "member of its cluster is reachable; if the flags name none, start it with --join. "
-            f"To start a new, empty cluster instead, move {config.data_dir}/quarantine-* away first",
+            f"To start a new, empty cluster instead, move {config.data_dir}/quarantine-* away",
             needs_attention=True,
         )
     # Guard: membership/test_decision.py

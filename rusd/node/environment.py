@@ -123,6 +123,8 @@ class Environment:
     manually.
     """
     random: Random = _RANDOM
+    random_salt: Callable[[int], bytes] = os.urandom
+    """Returns the given number of unpredictable bytes, for the checksums of a WAL segment."""
     write: Callable[[int, bytes, int], None] = syscalls.write
     """Writes to a file, given its descriptor, the data and an offset."""
     write_synced: Callable[[int, bytes, int], None] = syscalls.write_synced

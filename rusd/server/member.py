@@ -312,6 +312,7 @@ def _open_storage(
         environment.disk_space,
         environment.wal_limits,
         environment.now,
+        environment.random_salt,
     )
     opened.callback(wal.close)
     if not config.force_new_cluster:

@@ -11,7 +11,7 @@
     member/CURRENT      the name of the active database; without this file, it is `keyspace`
     member/checkpoint*/ temporary checkpoints
     restore.part/       an incomplete restore (`restore_staging`)
-    quarantine-<time>/       quarantined data (`quarantine`)
+    quarantine-<time>/  quarantined data (`quarantine`)
 
 Durability invariants:
 

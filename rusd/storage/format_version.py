@@ -2,13 +2,13 @@
 
 The version is stored in the file member/FORMAT, with the name of the program that wrote it:
 
-    format 5
+    format 6
     program rusd 0.2.0
 
 Each feature level (`rusd.runtime.feature_levels`) has one format. Starting a newer rusd does not
 raise the format, so rollback stays possible until the upgrade is finalized. The format is raised
 before the cluster's feature level is, and from then on older versions reject the directory. A
-directory without the file has format 0. Formats 0 to 4 predate the first release, and are rejected.
+directory without the file has format 0. Formats 0 to 5 predate the first release, and are rejected.
 """
 
 import re
@@ -20,7 +20,7 @@ from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.runtime.files import exists, is_directory, list_directory
 from rusd.storage.datadir import has_database_directory, make_directory, replace_file
 
-_FORMAT_OF_LEVEL_1: Final = 5
+_FORMAT_OF_LEVEL_1: Final = 6
 """The format of the first release (feature level 1). Each later feature level adds one."""
 _FORMAT_FILE: Final = "member/FORMAT"
 

@@ -1,17 +1,22 @@
 """The write-ahead log (WAL), which persists Raft entries and the hard state.
 
-The WAL is a sequence of segment files, `member/wal/<sequence>-<first index>.log`. All records
-between two calls of `Wal.sync` form one *frame*, which Linux writes and syncs in one system call.
+The WAL is a sequence of segment files, `member/wal/<sequence>-<first index>-<salt>.log`. All
+records between two calls of `Wal.sync` form one *frame*, which is written and then synced.
 Segments are preallocated, because fsync is slower on a file that grows. Integers are little-endian.
 
-    frame         magic (4), crc32 of the rest (4), length of the records (4),
-                  crc32 of the length (4), records
+    frame         header, crc32 of the header and the frame's offset as 8 bytes (4), records
+    header        magic (4), crc32 of the records (4), length of the frame after the header (4),
+                  number of 512-byte sectors of the file in which the frame has only zeros (4)
     record        kind (1), length (4), body
     entry         term (8), index (8), data
     typed entry   entry kind (1), term (8), index (8), data: an entry whose kind is not 0
     hard state    term (8), vote (8), commit (8)
     snapshot      index (8), term (8): a snapshot that is about to be installed
     reset         index (8), term (8): a snapshot that replaces everything before this segment
+
+The salt is two random numbers of 8 hex digits: the initial values of the header's and the records'
+crc32. Clients must not learn the name of a segment that is still written to. A value then passes
+for a frame only by guessing 64 bits, and a copy of a frame is invalid anywhere else.
 
 Durability invariants (--unsafe-no-fsync voids them for a power loss or a kernel crash):
 
@@ -33,6 +38,7 @@ Durability invariants (--unsafe-no-fsync voids them for a power loss or a kernel
 
 import errno
 import os
+import re
 import struct
 import zlib
 from bisect import bisect_right
@@ -40,6 +46,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
 from time import monotonic
 from typing import BinaryIO, Final
@@ -55,6 +62,8 @@ from rusd.storage.paced_delete import remove_in_steps
 PositionalWriter = Callable[[int, bytes, int], None]
 """Writes to a file. The arguments are the file descriptor, the data and the offset."""
 
+_SEGMENT_NAME: Final = re.compile(r"([0-9]{16})-([0-9]{20})-([0-9a-f]{8})([0-9a-f]{8})\.log")
+_SALT_BYTES: Final = 8
 _NEXT_SEGMENT_NAME: Final = "next"
 """The temporary file name of a new WAL segment, until its first write is durable."""
 # Free space that must remain after a new segment is allocated: 192 MiB, or an eighth of the disk if
@@ -64,7 +73,9 @@ _RESERVED_DISK_DIVISOR = 8
 
 _MAGIC: Final = b"RWL1"
 _FRAME_HEADER: Final = struct.Struct("<4sIII")
-_FRAME_LENGTH: Final = struct.Struct("<I")
+_FRAME_OFFSET: Final = struct.Struct("<Q")
+_HEADER_CRC: Final = struct.Struct("<I")
+_RECORDS_OFFSET: Final = _FRAME_HEADER.size + _HEADER_CRC.size
 _RECORD_HEADER: Final = struct.Struct("<BI")
 _ENTRY_HEADER: Final = struct.Struct("<QQ")
 _TYPED_ENTRY_HEADER: Final = struct.Struct("<BQQ")
@@ -76,6 +87,7 @@ _KIND_TYPED_ENTRY = 3
 _KIND_SNAPSHOT = 4
 _KIND_RESET = 5
 _SECTOR_BYTES: Final = 512
+_ZERO_SECTOR: Final = bytes(_SECTOR_BYTES)
 _MAX_FRAME_BYTES: Final = 1 << 30
 _BODY_BYTES_BY_KIND: Final = {
     _KIND_ENTRY: (_ENTRY_HEADER.size, _MAX_FRAME_BYTES),
@@ -118,12 +130,14 @@ class TornTail:
 
 @dataclass(slots=True)
 class _Segment:
-    """A segment file, with its sequence number and the indexes of its first and last entry."""
+    """A segment file, with the fields of its name and the index of its last entry."""
 
     sequence: int
     path: Path
     first_index: int
     last_index: int
+    header_salt: int
+    records_salt: int
 
 
 @dataclass(slots=True)
@@ -168,6 +182,7 @@ class Wal:
         disk_space: Callable[[Path], tuple[int, int]] = syscalls.disk_space,
         limits: WalLimits = WAL_LIMITS,
         now: Callable[[], float] = monotonic,
+        random_salt: Callable[[int], bytes] = os.urandom,
     ) -> None:
         """Opens or creates the WAL, verifies all frames, and drops a torn tail.
 
@@ -179,16 +194,18 @@ class Wal:
             disk_space: Returns the free and the total bytes of a path's file system.
             limits: The sizes of segments and reads.
             now: A monotonic clock in seconds, for `fsync_seconds`.
+            random_salt: Returns the given number of unpredictable bytes.
 
         Raises:
             CorruptWalError: A frame is corrupt or a segment is missing.
-            OSError: A file could not be read or written.
+            OSError: A file could not be read or written, or does not belong to this WAL.
         """
         self.directory = directory
         self._write_frame = write_frame
         self._disk_space = disk_space
         self._limits = limits
         self._now = now
+        self._random_salt = random_salt
         make_directory(directory)
         self.torn_tail: TornTail | None = None
         self.hard_state = HardState()
@@ -207,10 +224,7 @@ class Wal:
         self._remover = remover or ThreadPoolExecutor(1, "log-remover")
         self._segment_removal: Future[None] | None = None
         self._is_removal_urgent = False
-        self._segments = [
-            _Segment(int(path.stem.split("-")[0]), path, int(path.stem.split("-")[1]), 0)
-            for path in list_directory(directory, "*.log")
-        ]
+        self._segments = _list_segments(directory)
         self._spans: list[_Span] = []
         """A sparse index of the synced entries, in ascending order."""
         self._fd = -1
@@ -326,15 +340,16 @@ class Wal:
             raise OSError("the WAL rejects writes after an earlier I/O error: restart the member")
         if not self._pending_records:
             return
-        frame = _encode_frame(self._pending_records)
+        records = b"".join(self._pending_records)
         try:
             first = self._pending_first_index or self.last_index + 1
             # A segment's name states its lowest index, so a lower index needs a new segment.
             if (
-                self._offset + len(frame) > self._limits.segment_bytes
+                self._offset + _RECORDS_OFFSET + len(records) > self._limits.segment_bytes
                 or first < self._segments[-1].first_index
             ):
                 self._roll_segment(first)
+            frame = _encode_frame(self._segments[-1], self._offset, records)
             started_at = self._now()
             filled = _with_zero_fill(frame, self._offset, self._limits.segment_bytes)
             self._write_frame(self._fd, filled, self._offset)
@@ -508,27 +523,29 @@ class Wal:
     def _start_segment(self, first: int, descriptor: int, is_reset: bool = False) -> None:
         """Makes a preallocated file the current segment: syncs its first frame, then renames it."""
         sequence = self._segments[-1].sequence + 1 if self._segments else 1
-        path = self.directory / f"{sequence:016d}-{first:020d}.log"
+        salt = self._random_salt(_SALT_BYTES).hex()
+        segment = _parse_segment(self.directory / f"{sequence:016d}-{first:020d}-{salt}.log")
         self._fd = descriptor
         self._offset = 0
-        self._write_first_frame(is_reset)
-        (self.directory / _NEXT_SEGMENT_NAME).rename(path)
+        self._write_first_frame(segment, is_reset)
+        (self.directory / _NEXT_SEGMENT_NAME).rename(segment.path)
         sync_directory(self.directory)
-        self._segments.append(_Segment(sequence, path, first, first - 1))
+        self._segments.append(segment)
 
     def _reopen_last_segment(self) -> None:
         """Opens the last segment for appending."""
         sync_directory(self.directory)  # a killed process may have only renamed it
         self._fd = os.open(self._segments[-1].path, os.O_WRONLY)
-        # Any data after the last valid frame is a torn frame. Replace it with zeros.
+        # Any data after the last valid frame is a torn frame. Replace it with zeros, durably:
+        # `_is_torn` would take its remains around a second torn frame for corruption.
         os.ftruncate(self._fd, self._offset)
         syscalls.allocate(self._fd, self._limits.segment_bytes)
         if self._offset:
             syscalls.sync(self._fd)
         else:
-            self._write_first_frame()
+            self._write_first_frame(self._segments[-1])
 
-    def _write_first_frame(self, is_reset: bool = False) -> None:
+    def _write_first_frame(self, segment: _Segment, is_reset: bool = False) -> None:
         """Writes a segment's first frame, which repeats the hard state and the snapshot record.
 
         Earlier segments can then be deleted. With `is_reset`, the frame also invalidates them.
@@ -536,7 +553,7 @@ class Wal:
         records = [*_hard_state_record(self.hard_state)]
         if self.snapshot.index:
             records += _snapshot_record(_KIND_RESET if is_reset else _KIND_SNAPSHOT, self.snapshot)
-        frame = _encode_frame(records)
+        frame = _encode_frame(segment, self._offset, b"".join(records))
         syscalls.write(self._fd, frame, self._offset)
         self._offset = len(frame)
         syscalls.sync(self._fd)
@@ -548,9 +565,8 @@ class Wal:
         reset_position = 0
         corruption: CorruptWalError | None = None
         for position, segment in enumerate(self._segments):
-            segment.last_index = segment.first_index - 1
             self._offset = 0
-            for end, records in _read_frames(segment.path, self._bad_frame_handler(position)):
+            for end, records in _read_frames(segment, self._bad_frame_handler(position)):
                 if records is None:
                     raise CorruptWalError(segment.path, self._offset, "a record is malformed")
                 indexes: list[int] = []
@@ -592,7 +608,7 @@ class Wal:
             written = len(data.rstrip(b"\0"))
             if written <= offset:
                 return
-            if not is_last or not _is_torn(data, offset):
+            if not is_last or not _is_torn(segment, data, offset):
                 raise CorruptWalError(segment.path, offset, "a frame fails its checksum")
             self.torn_tail = TornTail(segment.path, offset, written - offset)
 
@@ -651,17 +667,17 @@ def read_past_corruption(directory: Path, first: int) -> ReadableWal:
 
 def _intact_frames(directory: Path, errors: list[str]) -> Iterator[list[tuple[int, bytes]] | None]:
     """Yields the records of each intact frame, and None where frames are corrupt or missing."""
-    paths = list_directory(directory, "*.log")
-    sequences = [int(path.stem.split("-")[0]) for path in paths]
-    for number, path in enumerate(paths):
-        if number and sequences[number] != sequences[number - 1] + 1:
+    segments = _list_segments(directory)
+    for number, segment in enumerate(segments):
+        path = segment.path
+        if number and segment.sequence != segments[number - 1].sequence + 1:
             errors.append(f"the WAL segment before {path} is missing")
             yield None
         data = _read_segment(path)
         offset = 0
         written = len(data.rstrip(b"\0"))
         while 0 <= offset < written:
-            end = _frame_end(data, offset)
+            end = _frame_end(segment, data, offset)
             if end is not None:
                 records = _decode_records(data, offset, end)
                 if records is None:
@@ -669,20 +685,19 @@ def _intact_frames(directory: Path, errors: list[str]) -> Iterator[list[tuple[in
                 yield records
                 offset = end
                 continue
-            if path == paths[-1] and _is_torn(data, offset):
+            if segment is segments[-1] and _is_torn(segment, data, offset):
                 return
             errors.append(str(CorruptWalError(path, offset, "a frame fails its checksum")))
             yield None
-            # Values may look like frames: skip the whole frame if its length is intact.
-            offset = _declared_end(data, offset) or data.find(_MAGIC, offset + 1)
+            offset = _find_frame(segment, data, offset)
 
 
 def is_unused(directory: Path) -> bool:
     """Returns whether a directory has no WAL, or only one that was created and never written to."""
-    paths = list_directory(directory, "*.log")
-    if len(paths) > 1:
+    segments = _list_segments(directory)
+    if len(segments) > 1:
         return False
-    return all(len(list(_read_frames(path, lambda *_: None))) <= 1 for path in paths)
+    return all(len(list(_read_frames(each, lambda *_: None))) <= 1 for each in segments)
 
 
 def read_intact_frames(directory: Path) -> Iterator[tuple[list[Entry], HardState]]:
@@ -692,29 +707,67 @@ def read_intact_frames(directory: Path) -> Iterator[tuple[list[Entry], HardState
     Skips corrupt frames and changes nothing. A frame without a hard state yields an empty one.
     Raises OSError.
     """
-    for path in list_directory(directory, "*.log"):
-        data = _read_segment(path)
-        offset = data.find(_MAGIC)
-        while offset >= 0:
-            end = _frame_end(data, offset)
-            records = None if end is None else _decode_records(data, offset, end)
-            if records is not None:
-                entries = list[Entry]()
-                state = HardState()
-                for kind, body in records:
-                    if kind in (_KIND_ENTRY, _KIND_TYPED_ENTRY):
-                        entries.append(_decode_entry(kind, body))
-                    elif kind == _KIND_HARD_STATE:
-                        state = HardState(*_HARD_STATE.unpack(body))
-                yield entries, state
-            offset = data.find(_MAGIC, end or offset + 1)
+    for records in _intact_frames(directory, []):
+        if records is not None:
+            entries = list[Entry]()
+            state = HardState()
+            for kind, body in records:
+                if kind in (_KIND_ENTRY, _KIND_TYPED_ENTRY):
+                    entries.append(_decode_entry(kind, body))
+                elif kind == _KIND_HARD_STATE:
+                    state = HardState(*_HARD_STATE.unpack(body))
+            yield entries, state
 
 
-def _encode_frame(records: list[bytes]) -> bytes:
-    body = b"".join(records)
-    length = _FRAME_LENGTH.pack(len(body))
-    crc = zlib.crc32(length)
-    return _FRAME_HEADER.pack(_MAGIC, zlib.crc32(body, crc), len(body), crc) + body
+def _list_segments(directory: Path) -> list[_Segment]:
+    """Returns a directory's segments in order, without reading them. Raises OSError."""
+    segments = [_parse_segment(path) for path in list_directory(directory, "*.log")]
+    for previous, segment in pairwise(segments):
+        # Guard: test_segments_of_two_wals_are_rejected_and_kept
+        if previous.sequence == segment.sequence:
+            raise OSError(
+                f"{previous.path} and {segment.path} belong to different WALs: move away the files "
+                "that were not written with this member's database"
+            )
+    return segments
+
+
+def _parse_segment(path: Path) -> _Segment:
+    """Returns the segment that a file name describes, as yet without entries. Raises OSError."""
+    name = _SEGMENT_NAME.fullmatch(path.name)
+    if name is None:
+        raise OSError(
+            f"{path} is not a WAL segment, or its format is unsupported: use the version of rusd "
+            "that wrote it, or move it away if rusd did not"
+        )
+    first = int(name[2])
+    return _Segment(int(name[1]), path, first, first - 1, int(name[3], 16), int(name[4], 16))
+
+
+def _encode_frame(segment: _Segment, offset: int, records: bytes) -> bytes:
+    header = _FRAME_HEADER.pack(
+        _MAGIC,
+        zlib.crc32(records, segment.records_salt),
+        _HEADER_CRC.size + len(records),
+        # The sectors before these are not zero: they have the magic or the first record's kind.
+        _count_zero_sectors(records, offset + _RECORDS_OFFSET),
+    )
+    return header + _header_crc(segment, offset, header) + records
+
+
+def _header_crc(segment: _Segment, offset: int, header: bytes) -> bytes:
+    return _HEADER_CRC.pack(zlib.crc32(header + _FRAME_OFFSET.pack(offset), segment.header_salt))
+
+
+def _count_zero_sectors(data: bytes, offset: int) -> int:
+    """Returns how many sectors start within `data`, which is at `offset` of its file, and have only
+    zeros of it.
+    """
+    count = 0
+    for start in range(-offset % _SECTOR_BYTES, len(data), _SECTOR_BYTES):
+        if not data[start] and _ZERO_SECTOR.startswith(data[start : start + _SECTOR_BYTES]):
+            count += 1
+    return count
 
 
 def _with_zero_fill(frame: bytes, offset: int, segment_bytes: int) -> bytes:
@@ -767,7 +820,7 @@ def _replay_span(span: _Span, entries: list[Entry]) -> None:
         data = file.read(size)
     offset = 0
     while offset < size:
-        end = _frame_end(data, offset)
+        end = _frame_end(span.segment, data, offset, span.start)
         records = None if end is None else _decode_records(data, offset, end)
         if end is None or records is None:
             raise CorruptWalError(path, span.start + offset, "a frame fails its checksum")
@@ -776,17 +829,17 @@ def _replay_span(span: _Span, entries: list[Entry]) -> None:
 
 
 def _read_frames(
-    path: Path, on_bad_frame: Callable[[bytes, int], None]
+    segment: _Segment, on_bad_frame: Callable[[bytes, int], None]
 ) -> Iterator[tuple[int, list[tuple[int, bytes]] | None]]:
     """Yields the end offset and the result of `_decode_records` for each frame of a segment.
 
     At the first invalid frame, calls `on_bad_frame` with the segment's data and the offset, and
     stops.
     """
-    data = _read_segment(path)
+    data = _read_segment(segment.path)
     offset = 0
     while offset < len(data):
-        end = _frame_end(data, offset)
+        end = _frame_end(segment, data, offset)
         if end is None:
             on_bad_frame(data, offset)
             return
@@ -796,10 +849,10 @@ def _read_frames(
 
 def _decode_records(data: bytes, offset: int, end: int) -> list[tuple[int, bytes]] | None:
     """Returns kind and body of each record in the intact frame from `offset` to `end`, or None if
-    one is malformed. A search past corruption can find such a frame in a client's value.
+    one is malformed.
     """
     records = []
-    position = offset + _FRAME_HEADER.size
+    position = offset + _RECORDS_OFFSET
     while position + _RECORD_HEADER.size <= end:
         kind, size = _RECORD_HEADER.unpack_from(data, position)
         position += _RECORD_HEADER.size
@@ -840,45 +893,64 @@ def _read_exactly(file: BinaryIO, offset: int, size: int) -> bytes:
     return data
 
 
-def _declared_end(data: bytes, offset: int) -> int | None:
-    """Returns where the frame at `offset` ends by its header, or None if its length is corrupt."""
-    if offset + _FRAME_HEADER.size > len(data):
+def _declared_end(segment: _Segment, data: bytes, offset: int, base: int = 0) -> int | None:
+    """Returns where the frame at `offset` of `data` ends by its header, or None if the header is
+    invalid. `base` is the offset of `data` in the segment.
+    """
+    header_end = offset + _FRAME_HEADER.size
+    header = data[offset:header_end]
+    if not data.startswith(_header_crc(segment, base + offset, header), header_end):
         return None
-    _, _, length, length_crc = _FRAME_HEADER.unpack_from(data, offset)
-    # The checksum alone would accept erased flash: four bytes of 0xFF are their own CRC-32.
-    # Guard: storage/test_wal.py
-    if zlib.crc32(_FRAME_LENGTH.pack(length)) != length_crc or length > _MAX_FRAME_BYTES:
+    length: int = _FRAME_HEADER.unpack(header)[2]
+    # Zeros and erased flash (0xFF) each match their checksum under one salt.
+    # Guard: test_erased_header_is_invalid_even_if_its_checksum_matches
+    if not _HEADER_CRC.size < length <= _MAX_FRAME_BYTES:
         return None
-    return offset + _FRAME_HEADER.size + int(length)
+    return header_end + length
 
 
-def _frame_end(data: bytes, offset: int) -> int | None:
-    """Returns the end offset of the frame at `offset`, or None if it is incomplete or invalid."""
-    end = _declared_end(data, offset)
+def _frame_end(segment: _Segment, data: bytes, offset: int, base: int = 0) -> int | None:
+    """Like `_declared_end`, but also returns None if the records are incomplete or corrupt."""
+    end = _declared_end(segment, data, offset, base)
     if end is None or end > len(data):
         return None
-    magic, crc, _, length_crc = _FRAME_HEADER.unpack_from(data, offset)
-    records = data[offset + _FRAME_HEADER.size : end]
-    return end if magic == _MAGIC and zlib.crc32(records, length_crc) == crc else None
+    crc = zlib.crc32(data[offset + _RECORDS_OFFSET : end], segment.records_salt)
+    return end if crc == _FRAME_HEADER.unpack_from(data, offset)[1] else None
 
 
-def _is_torn(data: bytes, offset: int) -> bool:
+def _find_frame(segment: _Segment, data: bytes, after: int) -> int:
+    """Returns the offset of the first valid frame that starts later than `after`, or -1.
+
+    A valid header is not enough: a value has room for 100,000 guesses at its 32-bit salt.
+    """
+    offset = data.find(_MAGIC, after + 1)
+    while offset >= 0 and _frame_end(segment, data, offset) is None:
+        offset = data.find(_MAGIC, offset + 1)
+    return offset
+
+
+def _is_torn(segment: _Segment, data: bytes, offset: int) -> bool:
     """Returns whether an invalid frame can be explained by an interrupted last write.
 
-    That requires that no valid frame follows it, and that one of its sectors is missing or all
-    zeros.
+    Such a write leaves some of its sectors zero or missing, and nothing but zeros after its end.
     """
-    if len(data[offset:].rstrip(b"\0")) < _FRAME_HEADER.size:
+    # Guard: storage/test_wal_torn_tail.py
+    if offset == 0 or _find_frame(segment, data, offset) >= 0:
+        return False  # it was durable, by invariant 5 or 4
+    written = len(data.rstrip(b"\0"))
+    end = _declared_end(segment, data, offset)
+    if end is not None:
+        zero_sectors: int = _FRAME_HEADER.unpack_from(data, offset)[3]
+        return written <= end and (
+            end > len(data) or _count_zero_sectors(data[offset:end], offset) > zero_sectors
+        )
+    # The length is unknown, so all that can be checked is that a part of the header is unwritten.
+    boundary = offset - offset % _SECTOR_BYTES + _SECTOR_BYTES
+    in_first_sector = data[offset : min(boundary, written)]
+    if not any(in_first_sector):
         return True
-    declared_end = _declared_end(data, offset) if data.startswith(_MAGIC, offset) else None
-    end = declared_end or offset + _FRAME_HEADER.size
-    # Data within the frame may look like a frame: the search begins after it.
-    following = data.find(_MAGIC, end)
-    while following >= 0:
-        if _frame_end(data, following) is not None:
-            return False
-        following = data.find(_MAGIC, following + 1)
-    return end > len(data) or any(
-        not data[max(offset, sector) : sector + _SECTOR_BYTES].strip(b"\0")
-        for sector in range(offset - offset % _SECTOR_BYTES, end, _SECTOR_BYTES)
+    records_start = offset + _RECORDS_OFFSET
+    return _MAGIC.startswith(in_first_sector[: len(_MAGIC)]) and (
+        written < records_start
+        or (boundary < records_start and not any(data[boundary : boundary + _SECTOR_BYTES]))
     )

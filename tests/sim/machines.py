@@ -49,6 +49,8 @@ class World:
         self.now = 0.0
         """The seconds since the start of the run, as seen by the step that is running."""
         self.rng = Random(seed)
+        self.salt_rng = Random(seed)
+        """Draws the salts of WAL segments, which do not affect the course of a run."""
         self.machines: list[Machine] = []
         self.steps = 0
         self.counts: Counter[str] = Counter()

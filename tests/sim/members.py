@@ -146,6 +146,7 @@ def environment_of(
         count_sleeps=None,
         sleep=machine.sleep,
         random=machine.world.rng,
+        random_salt=machine.world.salt_rng.randbytes,
         write=machine.disk.write,
         write_synced=machine.disk.write_synced,
         open_engine=settings.engine,

@@ -22,6 +22,7 @@ from rusd.storage.wal import (
     Wal,
     WalLimits,
     _encode_frame,
+    _parse_segment,
     is_unused,
     read_intact_frames,
     read_past_corruption,
@@ -52,21 +53,28 @@ def _recover(directory: Path) -> tuple[list[Entry], object]:
         return list(log.entries(0)), (log.hard_state, log.last_index, log.snapshot)
 
 
+def _segment_name(sequence: int, first_index: int) -> Path:
+    return Path(f"{sequence:016d}-{first_index:020d}-0123456789abcdef.log")
+
+
 def wal(data: bytes) -> None:
     """Salvage never fails. Recovery reports corruption, or else is repeatable.
 
     After a byte below 0x40, a chunk is a frame's records. From 0x80 on, it is raw bytes. Any other
     byte starts a segment, and gives its first index.
     """
-    segments = [(1, bytearray())]
+    segments = [(_segment_name(1, 1), bytearray())]
     for kind, body in _chunks(data):
+        name, content = segments[-1]
         if 0x40 <= kind < 0x80:
-            segments.append((kind - 0x3F, bytearray()))
+            segments.append((_segment_name(len(segments) + 1, kind - 0x3F), bytearray()))
+        elif kind & 0x80:
+            content.extend(body)
         else:
-            segments[-1][1].extend(body if kind & 0x80 else _encode_frame([body]))
+            content.extend(_encode_frame(_parse_segment(name), len(content), body))
     with _directory() as directory:
-        for sequence, (first_index, content) in enumerate(segments[:4], 1):
-            (directory / f"{sequence:016d}-{first_index:020d}.log").write_bytes(content)
+        for name, content in segments[:4]:
+            (directory / name).write_bytes(content)
         is_unused(directory)
         list(read_intact_frames(directory))
         salvaged = read_past_corruption(directory, 0)

@@ -45,7 +45,7 @@ def file_stats(directory: Path) -> dict[str, tuple[int, int]]:
 def test_new_data_directory_gets_current_format(tmp_path: Path) -> None:
     ensure_format(tmp_path)
     text = (tmp_path / "member" / "FORMAT").read_text()
-    assert text == f"format {MAX_FEATURE_LEVEL + 4}\nprogram rusd {rusd.__version__}\n"
+    assert text == f"format {MAX_FEATURE_LEVEL + 5}\nprogram rusd {rusd.__version__}\n"
     before = file_stats(tmp_path)
     ensure_format(tmp_path)
     assert file_stats(tmp_path) == before
@@ -66,7 +66,7 @@ def test_older_version_is_rejected_only_after_format_is_raised(
         upgrade_format(tmp_path, MAX_FEATURE_LEVEL)
     before = file_stats(tmp_path)
     with pytest.raises(
-        OSError, match=f"has format {MAX_FEATURE_LEVEL + 5}, made by rusd 7.8.9; this is rusd"
+        OSError, match=f"has format {MAX_FEATURE_LEVEL + 6}, made by rusd 7.8.9; this is rusd"
     ):
         ensure_format(tmp_path)
     assert file_stats(tmp_path) == before
@@ -81,7 +81,7 @@ def test_corrupt_format_file_is_rejected_and_kept(tmp_path: Path, text: str) -> 
     assert (tmp_path / "member" / "FORMAT").read_text() == text
 
 
-@pytest.mark.parametrize("number", range(5))
+@pytest.mark.parametrize("number", range(6))
 def test_every_format_before_the_first_release_is_rejected(tmp_path: Path, number: int) -> None:
     ensure_format(tmp_path)
     (tmp_path / "member" / "FORMAT").write_text(f"format {number}\n")
@@ -128,13 +128,16 @@ def test_data_directory_of_etcd_gets_no_format(tmp_path: Path) -> None:
     assert not (tmp_path / "member" / "FORMAT").exists()
 
 
-def test_salvage_rejects_an_unsupported_format(tmp_path: Path) -> None:
-    extract_fixture(_DATA / "format-2.tar.xz", tmp_path)
+@pytest.mark.parametrize("number", [2, 5])
+def test_salvage_rejects_an_unsupported_format(tmp_path: Path, number: int) -> None:
+    extract_fixture(_DATA / f"format-{number}.tar.xz", tmp_path)
+    before = file_stats(tmp_path)
     with pytest.raises(OSError, match="format is unsupported"):
         salvage(tmp_path / "data", "", tmp_path / "snapshot", no_progress)
+    assert file_stats(tmp_path) == before
 
 
-@pytest.mark.parametrize("number", [0, 2])
+@pytest.mark.parametrize("number", [0, 2, 5])
 def test_member_rejects_an_unsupported_format_and_changes_nothing(
     tmp_path: Path, number: int
 ) -> None:
@@ -161,10 +164,10 @@ def test_data_of_an_unsupported_format_is_moved_by_snapshot(tmp_path: Path) -> N
 def test_upgrade_writes_the_format_only_if_it_is_higher(tmp_path: Path) -> None:
     file = tmp_path / "member" / "FORMAT"
     upgrade_format(tmp_path, 1)
-    assert file.read_text().startswith("format 5\n")
-    file.write_text("format 6\n")
+    assert file.read_text().startswith("format 6\n")
+    file.write_text("format 7\n")
     upgrade_format(tmp_path, 2)
-    with pytest.raises(OSError, match=r"format 6, made by a newer rusd; .* up to format 5"):
+    with pytest.raises(OSError, match=r"format 7, made by a newer rusd; .* up to format 6"):
         ensure_format(tmp_path, 1)
 
 

@@ -36,11 +36,14 @@ from tests.support.storage.corruption import flip_bit
 from tests.support.storage.system_calls import failing_with, record_syncs, track_descriptors
 
 SECTOR_BYTES = 512
-FIRST_FRAME_BYTES = 45
-ENTRY_FRAME_OVERHEAD_BYTES = 37
+FIRST_FRAME_BYTES = 49
+ENTRY_FRAME_OVERHEAD_BYTES = 41
+SALT = "0123456789abcdef"
 
 
-open_wal = partial(Wal, limits=WalLimits(segment_bytes=4096))
+open_wal = partial(
+    Wal, limits=WalLimits(segment_bytes=4096), random_salt=lambda _: bytes.fromhex(SALT)
+)
 
 
 def read_entries(log: Wal, after: int = 0) -> list[Entry]:
@@ -171,7 +174,7 @@ def test_wal_zero_fills_extents_ahead_of_small_frames(tmp_path: Path) -> None:
         syscalls.write(descriptor, data, offset)
 
     log = Wal(tmp_path, put, limits=limits)
-    entries = [Entry(1, index, nonzero_bytes(300)) for index in range(1, 591)]
+    entries = [Entry(1, index, nonzero_bytes(296)) for index in range(1, 591)]
     for entry in entries:
         log.append([entry])
     log.close()
@@ -201,7 +204,7 @@ def test_wal_drops_last_frame_with_any_unwritten_sectors(tmp_path: Path, start: 
     """Sectors reach the disk in any order: a power loss leaves any subset of them."""
     origin = tmp_path / "origin"
     log = open_wal(origin)
-    overhead = log._offset + 16 + 5 + 16
+    overhead = log._offset + ENTRY_FRAME_OVERHEAD_BYTES
     while start < overhead:
         start += SECTOR_BYTES
     first = Entry(1, 1, nonzero_bytes(start - overhead))
@@ -229,7 +232,8 @@ def test_wal_drops_last_frame_with_any_unwritten_sectors(tmp_path: Path, start: 
 
 
 def test_wal_drops_torn_frame_whose_payload_looks_like_a_frame(tmp_path: Path) -> None:
-    whole = wal_module._encode_frame([b"a client may write this"])
+    write_wal(directory=tmp_path)
+    whole = segment_files(tmp_path)[0].read_bytes()[:FIRST_FRAME_BYTES]
     _, begin, end = write_wal(
         [Entry(1, 1, b"kept")],
         [Entry(1, 2, nonzero_bytes(50) + whole + nonzero_bytes(50))],
@@ -298,7 +302,7 @@ def test_wal_survives_crash_during_segment_creation(tmp_path: Path, allocated: i
     entries = [Entry(1, 1, b"a"), Entry(1, 2, b"b")]
     log.append(entries, HardState(3, 4, 2))
     log.close()
-    (tmp_path / f"{2:016d}-{3:020d}.log").write_bytes(bytes(allocated))
+    (tmp_path / f"{2:016d}-{3:020d}-{SALT}.log").write_bytes(bytes(allocated))
     log = open_wal(tmp_path)
     assert read_entries(log) == entries
     log.append([Entry(3, 3, b"c")])
@@ -527,7 +531,7 @@ def test_entries_end_at_the_last_index_after_a_crash_in_a_truncation(tmp_path: P
         assert read_entries(log) == entries[:1]
 
 
-@pytest.mark.parametrize("corrupt_byte", [0, 8, 12, 50])
+@pytest.mark.parametrize("corrupt_byte", [0, 8, 12, 16, 50])
 def test_salvage_finds_the_frame_after_a_corrupt_one(tmp_path: Path, corrupt_byte: int) -> None:
     appends = [[Entry(1, index, nonzero_bytes(600))] for index in (1, 2, 3)]
     ends = write_wal(*appends, directory=tmp_path)
@@ -611,7 +615,9 @@ def entry_of_size(index: int, frame_bytes: int, term: int = 1) -> Entry:
 
 def segment_sizes(directory: Path) -> list[tuple[int, int]]:
     """Returns the first index and the file size of each segment."""
-    return [(int(path.stem[17:]), path.stat().st_size) for path in segment_files(directory)]
+    return [
+        (int(path.stem.split("-")[1]), path.stat().st_size) for path in segment_files(directory)
+    ]
 
 
 def overwrite(path: Path, offset: int, data: bytes) -> None:
@@ -626,13 +632,13 @@ def test_wal_format_is_stable(tmp_path: Path) -> None:
         log.write([Entry(2, 7, b"a"), Entry(2, 8, b"b", 1)], HardState(2, 9, 7))
         log.record_snapshot(10, 3)
     (path,) = segment_files(tmp_path)
-    assert path.name == "0000000000000002-00000000000000000007.log"
+    assert path.name == "0000000000000002-00000000000000000007-0123456789abcdef.log"
     assert path.stat().st_mode & 0o777 == 0o600
     assert path.read_bytes() == bytes.fromhex(
-        "52574c31 68551d8e 32000000 36ef667b"
+        "52574c31 55a29f4c 36000000 00000000 0037294e"
         "02 18000000 0000000000000000 0000000000000000 0000000000000000"
         "05 10000000 0600000000000000 0200000000000000"
-        "52574c31 89c4dbec 5f000000 e8c02ab2"
+        "52574c31 e5aa970c 63000000 00000000 6784a6c1"
         "01 11000000 0200000000000000 0700000000000000 61"
         "03 12000000 01 0200000000000000 0800000000000000 62"
         "02 18000000 0200000000000000 0900000000000000 0700000000000000"
@@ -653,7 +659,7 @@ def test_wal_reports_its_range_and_its_writes(tmp_path: Path) -> None:
             assert (log.first_index, log.last_index) == (1, entry.index)
         assert [read_entries(log, after) for after in range(3)] == [entries, entries[1:], []]
         assert (log.bytes_written, log.fsync_seconds.total) == (200, 0.5)
-    assert segment_files(tmp_path)[0].stem == f"{1:016}-{1:020}"
+    assert segment_files(tmp_path)[0].stem == f"{1:016}-{1:020}-{SALT}"
 
 
 def test_segment_rolls_when_it_is_full_or_a_lower_index_is_written(tmp_path: Path) -> None:
@@ -666,7 +672,7 @@ def test_segment_rolls_when_it_is_full_or_a_lower_index_is_written(tmp_path: Pat
         log.append([entry_of_size(3, 100, term=3)])
         assert segment_sizes(tmp_path) == [(1, 4096), (3, 4096)]
         log.append([entry_of_size(2, 100, term=4)])
-        assert segment_sizes(tmp_path) == [(1, 4096), (3, 290), (2, 4096)]
+        assert segment_sizes(tmp_path) == [(1, 4096), (3, 298), (2, 4096)]
     with closing(open_wal(tmp_path)) as reopened:
         for each in (log, reopened):
             assert read_entries(each) == [entry_of_size(1, 100), entry_of_size(2, 100, term=4)]
@@ -809,7 +815,7 @@ def test_snapshot_record_in_a_new_segment_does_not_reset_the_wal(tmp_path: Path)
         log.record_snapshot(9, 2)
         for entry in entries:
             log.append([entry])
-    (tmp_path / f"{4:016}-{4:020}.log").touch()  # reopening writes its first frame
+    (tmp_path / f"{4:016}-{4:020}-{SALT}.log").touch()  # reopening writes its first frame
     for _ in range(2):
         with closing(open_wal(tmp_path)) as log:
             assert (read_entries(log), log.snapshot) == (entries, SnapshotRecord(9, 2))
@@ -854,14 +860,14 @@ def test_interrupted_reset_is_finished_once_and_only_for_an_installed_snapshot(
         ([(2561, 3072)], 2100, 0),
         ([(2101, 2560)], 2100, 0),
         ([(2100, 2101), (2560, 3072)], 2100, 0),
-        ([(2115, 3600)], 0, 15),
+        ([(2119, 3600)], 0, 19),
     ],
 )
 def test_only_whole_unwritten_sectors_of_the_last_frame_are_a_torn_write(
     tmp_path: Path, zeroed: list[tuple[int, int]], corrupt_at: int, torn_bytes: int
 ) -> None:
-    """The frames start at 45, 600 and 2100. Their data has the magic number."""
-    entries = [entry_of_size(1, 555), entry_of_size(2, 1500), entry_of_size(3, 1500)]
+    """The frames start at 49, 600 and 2100. Their data has the magic number."""
+    entries = [entry_of_size(1, 551), entry_of_size(2, 1500), entry_of_size(3, 1500)]
     for entry in entries:
         entry.data = entry.data[:-20] + b"RWL1" * 5
     write_wal(*([entry] for entry in entries), directory=tmp_path)
@@ -877,7 +883,7 @@ def test_only_whole_unwritten_sectors_of_the_last_frame_are_a_torn_write(
             open_wal(tmp_path)
 
 
-@pytest.mark.parametrize("kept_bytes", [1, 15, 16, 99])
+@pytest.mark.parametrize("kept_bytes", [1, 15, 16, 19, 20, 99])
 def test_wal_drops_last_frame_that_the_end_of_the_file_cuts(
     tmp_path: Path, kept_bytes: int
 ) -> None:
@@ -899,7 +905,7 @@ def test_wal_is_unused_until_its_first_write(tmp_path: Path) -> None:
     assert is_unused(tmp_path)
     with closing(open_wal(tmp_path)) as log:
         assert is_unused(tmp_path)
-        (second := tmp_path / "2-1.log").touch()
+        (second := tmp_path / f"{2:016}-{1:020}-{SALT}.log").touch()
         assert not is_unused(tmp_path)
         second.unlink()
         log.append([], HardState(1))
@@ -930,7 +936,7 @@ def test_readers_of_a_corrupt_wal_take_no_value_for_a_frame(tmp_path: Path) -> N
 def test_erased_frame_header_is_corruption_and_hides_no_later_frame(
     tmp_path: Path, fill: bytes, intact_bytes: int
 ) -> None:
-    """Erased flash reads as 0xFF, and four such bytes are their own CRC-32."""
+    """Erased flash reads as 0xFF."""
     last = Entry(1, 2, b"kept")
     write_wal([Entry(1, 1, b"lost")], [last], directory=tmp_path)
     (path,) = segment_files(tmp_path)
@@ -989,7 +995,7 @@ def test_read_committed_reads_only_the_frames_that_it_returns(tmp_path: Path) ->
 
 def test_frame_that_is_zeroed_after_its_header_within_a_sector_is_corrupt(tmp_path: Path) -> None:
     write_wal([entry_of_size(1, 100)], directory=tmp_path)
-    overwrite(segment_files(tmp_path)[0], FIRST_FRAME_BYTES + 16, bytes(100))
+    overwrite(segment_files(tmp_path)[0], FIRST_FRAME_BYTES + 20, bytes(100))
     with pytest.raises(CorruptWalError):
         open_wal(tmp_path)
 

@@ -7,35 +7,44 @@ import pytest
 
 from rusd.raft.message import Entry
 from rusd.storage.errors import CorruptWalError
-from rusd.storage.wal import Wal, _encode_frame, read_intact_frames, read_past_corruption
+from rusd.storage.wal import (
+    Wal,
+    _encode_frame,
+    _parse_segment,
+    read_intact_frames,
+    read_past_corruption,
+)
 from tests.support.limits import SMALL_WAL
 from tests.support.storage.corruption import flip_bit
 
-MALFORMED_FRAMES = {
-    "truncated header": _encode_frame([b"\1"]),
-    "short entry": _encode_frame([b"\1\1\0\0\0x"]),
-    "long hard state": _encode_frame([b"\2\x19\0\0\0", bytes(25)]),
-    "beyond the frame": _encode_frame([b"\1\x20\0\0\0", bytes(16)]),
-    "unknown kind": _encode_frame([b"\x09\x10\0\0\0", bytes(16)]),
+MALFORMED_RECORDS = {
+    "truncated header": b"\1",
+    "short entry": b"\1\1\0\0\0x",
+    "long hard state": b"\2\x19\0\0\0" + bytes(25),
+    "beyond the frame": b"\1\x20\0\0\0" + bytes(16),
+    "unknown kind": b"\x09\x10\0\0\0" + bytes(16),
 }
 
 
-@pytest.mark.parametrize("case", MALFORMED_FRAMES)
+@pytest.mark.parametrize("case", MALFORMED_RECORDS)
 def test_malformed_last_frame_is_corruption_and_not_a_torn_tail(tmp_path: Path, case: str) -> None:
     Wal(tmp_path, limits=SMALL_WAL).close()
     (segment,) = tmp_path.glob("*.log")
-    segment.write_bytes(MALFORMED_FRAMES[case])
+    segment.write_bytes(_encode_frame(_parse_segment(segment), 0, MALFORMED_RECORDS[case]))
     with pytest.raises(CorruptWalError, match="malformed"):
         Wal(tmp_path, limits=SMALL_WAL)
 
 
-@pytest.mark.parametrize("case", MALFORMED_FRAMES)
+@pytest.mark.parametrize("case", MALFORMED_RECORDS)
 def test_salvage_skips_a_value_that_looks_like_a_malformed_frame(tmp_path: Path, case: str) -> None:
     last = Entry(1, 2, b"v")
     with closing(Wal(tmp_path, limits=SMALL_WAL)) as log:
-        log.append([Entry(1, 1, MALFORMED_FRAMES[case])])
+        value_offset = log._offset + 41
+        frame = _encode_frame(log._segments[0], value_offset, MALFORMED_RECORDS[case])
+        log.append([Entry(1, 1, frame)])
         log.append([last])
     (segment,) = tmp_path.glob("*.log")
     flip_bit(segment, segment.read_bytes().index(b"RWL1", 1) + 8)  # the length of that frame
+    assert "malformed" in read_past_corruption(tmp_path, 1).errors[1]
     assert read_past_corruption(tmp_path, 1).entries == {2: last}
     assert [entries for entries, _ in read_intact_frames(tmp_path)] == [[], [last]]
