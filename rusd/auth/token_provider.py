@@ -38,7 +38,7 @@ def parse_auth_token_flag(text: str, ttl: int) -> TokenProviderFactory:
         def simple(store: AuthStore, applied_index: Callable[[], int]) -> TokenProvider:
             return SimpleTokens(store, applied_index, time.monotonic, ttl or DEFAULT_TOKEN_TTL_S)
 
-        return TokenProviderFactory(kind, ["simple token is not cryptographically signed"], simple)
+        return TokenProviderFactory(kind, [], simple)
     if kind == "jwt":
         # Imported only here: few members need it, and the import takes a tenth of a second.
         from rusd.auth.jwt_tokens import JWT_OPTIONS, JwtTokens

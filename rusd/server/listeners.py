@@ -14,7 +14,7 @@ from rusd.api.http.health import startup_routes
 from rusd.api.http.router import HttpRouter, handle_version
 from rusd.api.http.routes import gateway_routes
 from rusd.api.interceptors import RejectedStreamHandler
-from rusd.auth.simple_tokens import DEFAULT_TOKEN_TTL_S
+from rusd.auth.simple_tokens import DEFAULT_TOKEN_TTL_S, SimpleTokens
 from rusd.auth.token_provider import TokenProviderFactory
 from rusd.config import Config, ConfigError
 from rusd.maintenance.member_checks import check_ca_renewals, check_certificates, check_tls_reloads
@@ -205,6 +205,8 @@ class Listeners:
     async def wait_until_ready(self) -> None:
         """Waits until clients can be served. See `Services.wait_until_ready`."""
         await self._services.wait_until_ready()
+        if self._member.storage.auth_store.enabled and isinstance(self._tokens, SimpleTokens):
+            self._log.warn("simple token is not cryptographically signed")
 
     async def listen_for_clients(self, sockets: Mapping[ListenAddress, socket]) -> None:
         """Starts recording all logins, and opens the client listeners. Raises OSError.
@@ -217,7 +219,10 @@ class Listeners:
             await _serve_at(
                 address, self._client_server, self._tls, protocols, self._fd_budget.clients, sockets
             )
-            how = "insecurely; this is strongly discouraged!" if address.is_plain else "securely"
+            # Scripts wait for etcd's words.
+            is_local = address.host in ("127.0.0.1", "::1")
+            risk = ", to this machine only" if is_local else "; this is strongly discouraged!"
+            how = f"insecurely{risk}" if address.is_plain else "securely"
             self._log.info(f"serving client traffic {how}", address=str(address))
 
     async def stop(self, *, failed: bool) -> None:
@@ -370,7 +375,8 @@ def create_tracer(config: Config, log: Logger) -> "GrpcTracer | None":
         from rusd.server.tracing import GrpcTracer
     except ImportError as error:
         raise ConfigError(
-            f"--enable-distributed-tracing needs an extra: pip install 'rusd[tracing]' ({error})"
+            "--enable-distributed-tracing needs an extra: pip install opentelemetry-sdk "
+            f"opentelemetry-exporter-otlp-proto-grpc ({error})"
         ) from None
     standard_logger(log, "opentelemetry")
     return GrpcTracer(

@@ -3,13 +3,13 @@
 import re
 import signal
 from collections.abc import Sequence
+from pathlib import Path
 
 import pytest
 
 from rusd.pb import rpc_pb2 as rpc
-from tests.conftest import StartMember
 from tests.support.compat.client import CompatClient
-from tests.support.members import wait_for
+from tests.support.members import Member, wait_for
 
 TIMEOUT_S = 30.0
 EXPECTED_LOG_PATTERNS = (
@@ -32,11 +32,15 @@ EXPECTED_LOG_PATTERNS = (
 
 @pytest.mark.parametrize("server", ["etcd37", "subject"])
 def test_log_has_etcd_lines_that_scripts_wait_for(
-    server: str, request: pytest.FixtureRequest, start_member: StartMember
+    server: str, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
     command: Sequence[str] = request.getfixturevalue(f"{server}_command")
     flags = ("--snapshot-catchup-entries=1000", "--max-snapshots=10")
-    member = start_member(command, *flags, "--warning-unary-request-duration=1us")
+    member = Member(command, tmp_path, (*flags, "--warning-unary-request-duration=1us"))
+    request.addfinalizer(member.close)
+    as_in_container = member.client_url.replace("127.0.0.1", "0.0.0.0")
+    member.flags = (*member.flags, f"--listen-client-urls={as_in_container}")
+    member.start()
     client = CompatClient(member.channel())
     for _ in range(2):
         client.call("Put", rpc.PutRequest(key=b"k"))

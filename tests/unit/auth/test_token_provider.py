@@ -13,9 +13,9 @@ from rusd.auth.token_provider import parse_auth_token_flag
 
 @pytest.mark.parametrize("ttl", [7, 0])
 def test_auth_token_flag_selects_simple_tokens(ttl: int) -> None:
-    # Other options are accepted, as etcd does; the warning is etcd's.
+    # Other options are accepted, as etcd does.
     factory = parse_auth_token_flag("simple,foo=bar", ttl)
-    assert factory.warnings == ["simple token is not cryptographically signed"]
+    assert factory.warnings == []
     store = AuthStore()
     tokens = factory.create(store, lambda: 5)
     assert isinstance(tokens, SimpleTokens)

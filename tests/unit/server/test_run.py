@@ -40,7 +40,7 @@ SKIPPED_AFTER_FAILURE = (Member.step_down, Member.drain)
 class ServerHarness:
     """A server in this process that records its shutdown steps. The test triggers the shutdown."""
 
-    def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch, *flags: str) -> None:
         self.stop_callbacks: list[Callable[[int | Exception], None]] = []
         self.steps: list[str] = []
         client, self.peer_port = free_ports(2)
@@ -50,6 +50,7 @@ class ServerHarness:
                 f"--listen-client-urls=http://127.0.0.1:{client}",
                 f"--advertise-client-urls=http://127.0.0.1:{client}",
                 f"--listen-peer-urls=http://127.0.0.1:{self.peer_port}",
+                *flags,
             ],
             {},
         )
@@ -114,6 +115,29 @@ async def test_failed_warm_up_is_logged_and_the_member_serves(
         finally:
             server.stop_callbacks[0](0)
             assert await served == 0
+
+
+@pytest.mark.parametrize("is_at_risk", [False, True])
+async def test_start_warns_about_tokens_only_with_auth_and_about_tls_only_beyond_loopback(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_at_risk: bool
+) -> None:
+    (tmp_path / "password").write_text("secret")
+    flags = (
+        f"--root-password-file={tmp_path / 'password'}",
+        f"--listen-client-urls=http://0.0.0.0:{free_ports(1)[0]}",
+    )
+    server = ServerHarness(tmp_path / "data", monkeypatch, *(flags if is_at_risk else ()))
+    path = tmp_path / "log"
+    with closing(Logger(outputs=[str(path)])) as log:
+        served = asyncio.create_task(run._serve(server.config, log))
+        try:
+            await until(lambda: "ready to serve" in path.read_text(), "it is ready")
+        finally:
+            server.stop_callbacks[0](0)
+            assert await served == 0
+    text = path.read_text()
+    assert "serving client traffic insecurely" in text
+    assert ("strongly discouraged" in text) == ("simple token" in text) == is_at_risk
 
 
 def test_server_that_cannot_listen_leaves_nothing_open(
