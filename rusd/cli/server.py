@@ -1,5 +1,6 @@
 """The root `rusd` command: runs the server with etcd's flags, or dispatches to a subcommand."""
 
+from itertools import takewhile
 from typing import Any
 
 import click
@@ -23,6 +24,8 @@ class ServerCommand(LazyGroup):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Handles --help and --version, and leaves all other flags in `ctx.args` for the server."""
+        if args and args[0] in ("help", "version"):
+            args = [*takewhile(lambda word: not word.startswith("-"), args[1:]), f"--{args[0]}"]
         if ctx.resilient_parsing or (args and args[0] in self.lazy_subcommands):
             return super().parse_args(ctx, args)
         if args and not args[0].startswith("-"):
@@ -80,7 +83,7 @@ class ServerCommand(LazyGroup):
                 [
                     (name, each.get_short_help_str(100))
                     for name in self.lazy_subcommands
-                    if (each := self.get_command(ctx, name)) is not None
+                    if (each := self.get_command(ctx, name)) is not None and not each.hidden
                 ]
             )
         with formatter.section("General"):

@@ -200,3 +200,4 @@ def _is_ready(url: str) -> bool:
 statefulset = group(
     "statefulset", "Scale and initialize a StatefulSet, for the Helm chart.", scale, init
 )
+statefulset.hidden = True

@@ -9,6 +9,8 @@ from rusd.cli.help_text import HELP_SECTIONS
 from rusd.config.flags import FLAGS, IGNORED
 from tests.unit.cli.test_server import run_in_process
 
+_LISTED = [name for name in SUBCOMMANDS if name != "statefulset"]
+
 
 @pytest.fixture(scope="module")
 def help_output() -> str:
@@ -28,9 +30,22 @@ def test_help_lists_every_flag_in_etcds_groups(help_output: str) -> None:
 def test_short_help_fits_on_a_screen_and_points_to_all_flags() -> None:
     text = run_in_process("--help").stdout
     assert len(text.splitlines()) <= 40
-    assert [each for each in (*SUBCOMMANDS, "--data-dir", "--help-all") if each not in text] == []
+    assert [each for each in (*_LISTED, "--data-dir", "--help-all") if each not in text] == []
     assert "(default: ${name}.etcd)" in text
     assert run_in_process("-h").stdout == run_in_process("-help").stdout == text
+
+
+@pytest.mark.parametrize(
+    ("command", "equivalent"),
+    [("help", "--help"), ("version", "--version"), ("help ctl put", "ctl put --help")],
+)
+def test_help_and_version_also_work_as_commands(command: str, equivalent: str) -> None:
+    result = run_in_process(*command.split())
+    assert (result.exit_code, result.stdout) == (0, run_in_process(*equivalent.split()).stdout)
+
+
+def test_help_never_runs_the_command() -> None:
+    assert "Usage: rusd ctl del" in run_in_process("help", "ctl", "del", "--").stdout
 
 
 def test_help_lists_ignored_flags_separately(help_output: str) -> None:
@@ -44,9 +59,9 @@ def test_help_has_an_untruncated_summary_of_each_command(help_output: str) -> No
     lines = help_output.splitlines()
     section = lines[lines.index("Commands:") + 1 : lines.index("General:")]
     shown = dict(line.split(maxsplit=1) for line in section if line[2:3].strip())
-    assert list(shown) == list(SUBCOMMANDS)
+    assert list(shown) == _LISTED
     assert "..." not in "".join(section)
-    for name in shown:
+    for name in SUBCOMMANDS:
         result = run_in_process(name, "--help")
         assert (result.exit_code, result.stderr) == (0, "")
         assert result.stdout.startswith(f"Usage: rusd {name} ")
