@@ -166,7 +166,12 @@ def run_isolated(
     work: Callable[[], Coroutine[Any, Any, T]], undo: Callable[[T], object] | None = None
 ) -> T:
     """Runs `work()` like `run`, out of the reach of signal handlers: see `call_isolated`."""
-    return threads.call_isolated(lambda: run(work()), undo)
+    try:
+        return threads.call_isolated(lambda: run(work()), undo)
+    except ClientError as error:
+        # It is no bug in the client, whose dozen frames would bury the application's.
+        error.__traceback__ = None
+        raise
 
 
 def iterate(source: AsyncGenerator[T, None], *, isolated: bool = True) -> Generator[T, None, None]:

@@ -11,10 +11,12 @@ from unittest.mock import AsyncMock, Mock, create_autospec
 import pytest
 
 import rusd.client
-from rusd.client import AsyncClient, Client, Compare, Put, RejectedError
+from rusd.client import AsyncClient, Client, Compare, Put, RejectedError, UnavailableError
+from rusd.client.runtime import run_isolated
 from rusd.testing import Member
 from tests.integration.client.conftest import LONG_TTL, WAIT_S
 from tests.support.client.bridge import LoopThread
+from tests.support.members import free_ports
 
 pytestmark = pytest.mark.quick
 
@@ -155,3 +157,23 @@ def test_async_fixture_connects_to_a_shared_server_with_the_flags_of_the_marker(
 def test_option_of_another_client_library_is_rejected_with_an_example() -> None:
     with pytest.raises(TypeError, match=r'option host, port; .* Client\(\["127.0.0.1:2379"\]\)'):
         Client(host="127.0.0.1", port=2379)  # type: ignore[call-arg]
+
+
+def test_traceback_of_a_refused_connection_omits_the_clients_frames() -> None:
+    with Client([f"127.0.0.1:{free_ports(1)[0]}"], timeout=0.05) as db:
+        for call in (lambda: db.get("key"), lambda: db.lock("name").acquire()):
+            with pytest.raises(UnavailableError) as caught:
+                call()
+            assert {each.frame.f_globals["__name__"] for each in caught.traceback} == {
+                __name__,
+                "rusd.client.sync_client",
+            }
+
+
+def test_traceback_of_an_unexpected_error_is_complete() -> None:
+    async def fail() -> None:
+        raise KeyError
+
+    with pytest.raises(KeyError) as caught:
+        run_isolated(fail)
+    assert caught.traceback[-1].name == "fail"
