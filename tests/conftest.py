@@ -29,6 +29,7 @@ _QUICK_MARKERS: Final = "not (medium or slow or soak)"
 """The default of `-m`, from pyproject.toml."""
 _FETCHING_FIXTURES: Final = {"etcd_programs", "etcd37_command", "helm"}
 _NO_EXTENSIONS: Final = "the extensions have been deleted"
+_LOOPBACK: Final = "localhost,127.0.0.1,127.0.0.0/8,::1"
 _MAX_WORKERS: Final = 12
 """Each worker reserves one of the 16 port ranges of `free_ports`."""
 
@@ -145,7 +146,9 @@ def pytest_collection_finish() -> None:
 
 @pytest.fixture(scope="session", autouse=True)
 def _isolated_session(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """Hides the caller's working directory and etcd variables from all fixtures and tests."""
+    """Hides the caller's working directory and etcd variables from all fixtures and tests, and
+    exempts loopback from the caller's proxy, which downloads still need.
+    """
     directory = tmp_path_factory.mktemp("cwd")
     with pytest.MonkeyPatch.context() as patch:
         if paths := os.environ.get("PYTHONPATH"):  # child processes must still find these
@@ -153,6 +156,12 @@ def _isolated_session(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path
             patch.setenv("PYTHONPATH", os.pathsep.join(absolute))
         for name in [name for name in os.environ if name.startswith(("ETCD_", "ETCDCTL_"))]:
             patch.delenv(name)
+        exempt = os.environ.get("no_proxy") or os.environ.get("NO_PROXY")
+        if exempt == "*":  # a wildcard only works alone, and gRPC knows none
+            patch.setenv("no_grpc_proxy", _LOOPBACK)
+        else:
+            for name in ("no_proxy", "NO_PROXY"):
+                patch.setenv(name, f"{exempt},{_LOOPBACK}" if exempt else _LOOPBACK)
         patch.chdir(directory)
         yield directory
 

@@ -41,7 +41,9 @@ def test_probe_diagnoses_plaintext_endpoints(start_server: StartServer) -> None:
     assert probe_endpoint(plain.removeprefix("127.0.0.1"), False, settings) == ""
     for target in ("nosuch.invalid:1", "127.0.0.1:99999", "127.0.0.1:port", f"{'a' * 70}:1"):
         assert probe_endpoint(target, False, settings), target
-    assert "not known" in probe_endpoint("nosuch.invalid:1", False, settings)
+    with pytest.raises(socket.gaierror) as lookup:  # its text depends on whether DNS is reachable
+        socket.getaddrinfo("nosuch.invalid", 1)
+    assert probe_endpoint("nosuch.invalid:1", False, settings) == lookup.value.args[1].lower()
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = f"127.0.0.1:{silent.getsockname()[1]}"
         settings = GlobalFlags.with_defaults(dial_timeout=0.2)
