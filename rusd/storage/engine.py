@@ -542,7 +542,7 @@ def _column_family_options(cache: Cache, arena_block_bytes: int = 0) -> Options:
     blocks.set_block_cache(cache)
     blocks.set_block_size(8 * 1024)
     blocks.set_bloom_filter(bits_per_key=10, block_based=False)
-    blocks.set_format_version(5)
+    blocks.set_format_version(5)  # the previous release must read these files (decision 0092)
     blocks.set_cache_index_and_filter_blocks(True)
     options.set_block_based_table_factory(blocks)
     return options
