@@ -1,10 +1,14 @@
 # The steps of .github/workflows/release.yml (docs/release.md). REGISTRY is a prefix such as ghcr.io/OWNER.
-.PHONY: chart save-image push-image push-index push-chart sign registry-is-set
+.PHONY: release chart save-image push-image push-index push-chart sign registry-is-set
 VERSION = $(shell sed -n 's/^__version__ = "\(.*\)"/\1/p' rusd/__init__.py)
 ARCH = $(shell docker version --format '{{.Server.Arch}}')
 ARCHES ?= amd64 arm64
 RELEASED = $(REGISTRY)/rusd
 DIGEST_OF = docker buildx imagetools inspect --format '{{json .Manifest.Digest}}'
+
+# VERSION: such as 1.2.3. REPOSITORY: its URL on GitHub.
+release: $(TESTABLE)  ## write a release's version and URLs into the checkout
+	$(BIN)/python -m cluster.release '$(VERSION)' '$(REPOSITORY)'
 
 # REGISTRY: where its default image is.
 chart:  ## package the Helm chart into dist/
@@ -41,7 +45,7 @@ push-image: registry-is-set
 
 # Joins the images that `push-image` has pushed, by the digests that it wrote.
 push-index: registry-is-set
-	docker buildx imagetools create --tag $(RELEASED):$(VERSION) \
+	docker buildx imagetools create --tag $(RELEASED):$(VERSION) --tag $(RELEASED):latest \
 		$(foreach arch,$(ARCHES),$(RELEASED)@$$(cat dist/image-$(arch).digest))
 	$(DIGEST_OF) $(RELEASED):$(VERSION) | xargs > dist/image.digest
 

@@ -1,5 +1,5 @@
 # Tests and builds everything. If all of that succeeds for a version's tag, it publishes the image and the Helm chart,
-# and last the wheels, because PyPI accepts a version only once. Started on a branch, it publishes nothing.
+# and then the wheels, because PyPI accepts a version only once. Started on a branch, it publishes nothing.
 name: release
 on:
   push:
@@ -16,12 +16,13 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        os: [ubuntu-24.04, ubuntu-24.04-arm, macos-15]  # cryptography has no wheels for Intel Macs
+        os: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.os }}
     timeout-minutes: 120
     steps:
       - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8  # v5.0.0
       - run: pipx run cibuildwheel==4.4.0  # configured by [tool.cibuildwheel] in pyproject.toml
+      - run: .github/check-distributions wheelhouse/*.whl
       - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02  # v4.6.2
         with:
           name: wheels-${{ matrix.os }}
@@ -34,7 +35,10 @@ jobs:
       - name: Check that the tag is the package's version
         if: startsWith(github.ref, 'refs/tags/v')
         run: grep -Fx "__version__ = \"${GITHUB_REF_NAME#v}\"" rusd/__init__.py
+      - name: Check that `make release` has prepared this commit for this repository
+        run: make release REPOSITORY="$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" && git diff --exit-code
       - run: pipx run build --sdist
+      - run: .github/check-distributions dist/*.tar.gz
       - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02  # v4.6.2
         with:
           name: source
@@ -100,4 +104,43 @@ jobs:
           pattern: "{source,wheels-*}"
           path: dist
           merge-multiple: true
-      - uses: pypa/gh-action-pypi-publish@ed0c53931b1dc9bd32cbe73a98c7f6766f8a527e  # v1.13.0
+      - uses: pypa/gh-action-pypi-publish@dc37677b2e1c63e2034f94d8a5b11f265b73ba33  # v1.14.2
+
+  github-release:
+    needs: pypi
+    runs-on: ubuntu-24.04
+    permissions:
+      contents: write
+    steps:
+      - env:
+          GH_TOKEN: ${{ github.token }}
+        run: |
+          pages="$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME"
+          gh release create "$GITHUB_REF_NAME" --repo "$GITHUB_REPOSITORY" --verify-tag --title "rusd ${GITHUB_REF_NAME#v}" \
+            --notes "See the [changelog]($pages/CHANGELOG.md), and [how to install it]($pages/docs/getting-started/install.md)."
+
+  # macOS is experimental, so no job above waits for these two.
+  macos-wheels:
+    runs-on: macos-15  # cryptography has no wheels for Intel Macs
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8  # v5.0.0
+      - run: pipx run cibuildwheel==4.4.0
+      - run: .github/check-distributions wheelhouse/*.whl
+      - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02  # v4.6.2
+        with:
+          name: macos-wheels
+          path: wheelhouse/*.whl
+
+  macos-pypi:
+    needs: [pypi, macos-wheels]
+    runs-on: ubuntu-24.04
+    environment: pypi
+    permissions:
+      id-token: write
+    steps:
+      - uses: actions/download-artifact@634f93cb2916e3fdff6788551b99b062d0335ce0  # v5.0.0
+        with:
+          name: macos-wheels
+          path: dist
+      - uses: pypa/gh-action-pypi-publish@dc37677b2e1c63e2034f94d8a5b11f265b73ba33  # v1.14.2

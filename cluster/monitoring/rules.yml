@@ -1,6 +1,6 @@
 # Prometheus alert rules for rusd. Those that use only etcd's metrics also work for etcd.
 # Any job name works. Members with equal `job`, `namespace` and `cluster` labels (each may be absent) count as one cluster.
-# The `runbook` annotation is a path in rusd's repository.
+# The `runbook` annotation names a page in rusd's repository.
 groups:
   - name: cluster
     rules:

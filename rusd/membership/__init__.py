@@ -7,5 +7,5 @@
 * `rejoin.py` replaces members that lost their data, `repair.py` those with corrupt data, and
   `promotion.py` promotes the resulting learners.
 
-docs/concepts/guarantees.md lists the four safety invariants that this package enforces.
+This package enforces the four safety invariants of docs/concepts/guarantees.md.
 """

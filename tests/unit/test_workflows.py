@@ -52,9 +52,24 @@ def test_nightly_groups_took_at_most_half_of_their_time_limit() -> None:
         assert sum(map(expected_s, parts)) <= 60 * soak["timeout-minutes"] / 2, group
 
 
-def test_release_publishes_only_after_every_build() -> None:
+def test_release_publishes_only_after_every_linux_build() -> None:
     jobs = jobs_of("release")
     builds = {name for name, job in jobs.items() if "permissions" not in job}
-    assert jobs.keys() - builds == {"containers", "pypi"}
-    assert set(jobs["containers"]["needs"]) == builds
+    assert jobs.keys() - builds == {"containers", "pypi", "github-release", "macos-pypi"}
+    assert set(jobs["containers"]["needs"]) == builds - {"macos-wheels"}
     assert jobs["pypi"]["needs"] == "containers"
+    assert jobs["github-release"]["needs"] == "pypi"
+    assert jobs["macos-pypi"]["needs"] == ["pypi", "macos-wheels"]
+    assert {name for name in jobs if "macos" in str(jobs[name])} == {"macos-wheels", "macos-pypi"}
+
+
+def test_rehearsal_checks_every_distribution_with_the_one_upload_action() -> None:
+    jobs = jobs_of("release")
+    assert len(set(re.findall(r"pypi-publish@\w+", str(jobs)))) == 1
+    for job in jobs.values():
+        for step in job.get("steps", ()):
+            if "upload-artifact" in step.get("uses", ""):
+                assert "if" not in job
+                assert {"run": f".github/check-distributions {step['with']['path']}"} in job[
+                    "steps"
+                ]

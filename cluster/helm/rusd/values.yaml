@@ -1,11 +1,11 @@
 # The values have the names of Bitnami's etcd chart where that has the feature.
-# The guide, docs/kubernetes/helm.md in rusd's repository, has examples.
+# rusd's guide has examples: docs/kubernetes/helm.md
 
 # The number of voting members: 1, 3, 5 or 7. 0 stops them, and keeps their data and membership.
 replicaCount: 3
 
 image:
-  # No image is published yet. The guide says how to build one.
+  # A packaged chart names the registry of its release here.
   registry: ""
   repository: rusd
   # The default is the chart's appVersion.

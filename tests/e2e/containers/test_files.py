@@ -149,7 +149,7 @@ def test_dockerignore_admits_all_files_that_the_image_copies() -> None:
                 assert (ROOT / source).exists()
                 assert source in admitted
     read = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    assert {read["readme"], *read["license-files"], "pyproject.toml", "rusd"} <= set(admitted)
+    assert {"README.md", *read["license-files"], "pyproject.toml", "rusd"} <= set(admitted)
 
 
 def pins(lock: Path) -> dict[str, str]:

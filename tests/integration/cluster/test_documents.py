@@ -12,6 +12,7 @@ from typing import Final
 import pytest
 import yaml
 
+from cluster.release import FIRST_RELEASE_EDITS
 from tests.support.cluster.documents import extract_commands, run_isolated
 from tests.support.members import UNSHARE_COMMAND
 from tests.support.programs import run_command
@@ -115,10 +116,12 @@ def test_authentication_steps_work_on_the_cluster_from_the_tls_page(
     _run_isolated(f"{tls}{issue_certificate}\n{extract_commands(steps)}", etcd_programs, tmp_path)
 
 
-def test_no_page_installs_rusd_from_an_index() -> None:
-    """Rusd is not on PyPI yet, so `pip install rusd` fails or installs someone else's package."""
-    for page in [*_PAGES, _ROOT / "cluster" / "rusd.service"]:
-        assert not re.search(r"pip install (-\S+ )*'?rusd(?!-)", page.read_text()), page
+def test_rusd_is_installed_from_an_index_only_once_it_is_released() -> None:
+    """Until then, `pip install rusd` fails or installs someone else's package."""
+    files = [*_PAGES, _ROOT / "cluster/rusd.service", *_ROOT.glob("rusd/**/*.py")]
+    command = re.compile(r"pip install (-\S+ )*'?rusd(?!-)")
+    found = [file for file in files if command.search(file.read_text())]
+    assert bool(found) != (_ROOT / FIRST_RELEASE_EDITS).exists(), found
 
 
 def _link_resolves(link: str, source: Path) -> bool:
@@ -163,7 +166,7 @@ def test_pages_named_in_messages_and_alerts_exist() -> None:
 
 def test_upgrade_steps_install_the_archives_packages() -> None:
     page = (_DOCS / "operations/upgrades.md").read_text()
-    assert set(re.findall(r"pip install (\S+)", page)) == {"'.[archive]'"}
+    assert set(re.findall(r"pip install [^\s\[]+(\[.*?\])?", page)) == {"[archive]"}
 
 
 def test_every_alert_links_to_its_runbook() -> None:
@@ -178,6 +181,5 @@ def test_every_alert_links_to_its_runbook() -> None:
         (rule["alert"], rule["labels"]["severity"].capitalize()) for rule in rules
     )
     for rule in rules:
-        assert (
-            rule["annotations"]["runbook"] == f"docs/operations/runbooks.md#{rule['alert'].lower()}"
-        )
+        section = f"docs/operations/runbooks.md#{rule['alert'].lower()}"
+        assert rule["annotations"]["runbook"].endswith(section)

@@ -133,7 +133,7 @@ def test_conversion_can_be_undone_and_is_rejected_after_etcd_ran(
         etcd.kill()
         before = file_contents(etcd.data_dir)
         with pytest.raises(
-            NotReadyError, match=r"an etcd that has run .*see docs/migration/with-snapshot\.md"
+            NotReadyError, match=r"an etcd that has run .*see \S*docs/migration/with-snapshot\.md"
         ):
             ours.start()
         assert file_contents(etcd.data_dir) == before
@@ -216,7 +216,7 @@ def test_member_does_not_start_empty_above_etcd_data(tmp_path: Path) -> None:
     (snap / "db").touch()
     try:
         with pytest.raises(
-            NotReadyError, match=r"would start empty.*see docs/migration/with-snapshot\.md"
+            NotReadyError, match=r"would start empty.*see \S*docs/migration/with-snapshot\.md"
         ):
             member.start()
     finally:
