@@ -493,7 +493,7 @@ def test_gateway_forwards_auth_tokens_like_etcd(
             http_request(each, "POST", path, body, {"Authorization": "bad"}) for each in pair
         ]
         assert responses[1][0] == responses[0][0] == 401
-        assert json.loads(responses[1][3]) == json.loads(responses[0][3])
+        assert normalize_json(json.loads(responses[1][3])) == json.loads(responses[0][3])
         assert responses[1][2].get("www-authenticate") == responses[0][2].get("www-authenticate")
     watch = '{"create_request":{"key":"YQ=="}}'
     assert normalize_json(stream_lines(pair[1], "/v3/watch", watch, 1)) == normalize_json(

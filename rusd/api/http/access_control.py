@@ -8,12 +8,12 @@ none, and are not subject to the origin check.
 """
 
 import ipaddress
-import json
 import re
 from collections.abc import Collection
 from typing import Final
 from urllib.parse import quote
 
+from rusd.api.http.encode import error_body
 from rusd.wire.http import HttpExchange, HttpHandler, HttpRequest, HttpResponse
 
 _WILDCARD: Final = "*"
@@ -150,8 +150,7 @@ def _redirect_without_empty_segments(request: HttpRequest) -> HttpResponse:
 
 def _cors_rejection(origin: str) -> HttpResponse:
     text = f"cross-origin request from {origin} is not allowed: allow it with --cors={origin}"
-    body = json.dumps({"code": _PERMISSION_DENIED, "message": text}).encode()
-    return HttpResponse(403, body, "application/json")
+    return HttpResponse(403, error_body(_PERMISSION_DENIED, text), "application/json")
 
 
 def _strip_port(authority: str) -> str:

@@ -127,6 +127,11 @@ def error_json(code: int, message: str) -> dict[str, object]:
     return {"code": code, "message": message} if message else {"code": code}
 
 
+def error_body(code: int, message: str) -> bytes:
+    """Returns the body of a failed unary call. Clients for etcd 3.5 read the field `error`."""
+    return dumps({"error": message, **error_json(code, message)})
+
+
 def dumps(value: object) -> bytes:
     """Serializes a value as compact UTF-8 JSON."""
     return _encode_compact_json(value).encode()

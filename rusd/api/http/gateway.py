@@ -23,7 +23,14 @@ from rusd.api.http.decode import (
     RequestDecoder,
     decode_first_request,
 )
-from rusd.api.http.encode import dumps, error_json, to_json, to_json_chunks, to_json_line
+from rusd.api.http.encode import (
+    dumps,
+    error_body,
+    error_json,
+    to_json,
+    to_json_chunks,
+    to_json_line,
+)
 from rusd.api.http.routes import GatewayRoute
 from rusd.api.http.status import HTTP_STATUS
 from rusd.runtime.steps import TimeSlice
@@ -525,7 +532,7 @@ class _StreamResponder:
 
 def respond_with_error(exchange: HttpExchange, status: Status) -> None:
     """Sends a gRPC error as a JSON response, with the corresponding HTTP status."""
-    body = dumps(error_json(status.code, status.message))
+    body = error_body(status.code, status.message)
     if status.code == Code.UNAUTHENTICATED:
         exchange.headers.append(("Www-Authenticate", status.message))
     exchange.respond(HttpResponse(HTTP_STATUS[status.code], body, _JSON_CONTENT_TYPE))

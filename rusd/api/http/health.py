@@ -8,6 +8,7 @@ from typing import Final
 from urllib.parse import parse_qs
 
 from rusd.api import errors
+from rusd.api.http.encode import error_body
 from rusd.api.http.router import get_only
 from rusd.maintenance.service_probe import ServiceProbe
 from rusd.mvcc.store.keyspace import Keyspace
@@ -229,8 +230,8 @@ def startup_routes(get_status: Callable[[], tuple[str, bool]]) -> dict[str, Http
             text = "".join(f"# TYPE {name} gauge\n{name} {n}\n" for name, n in gauges.items())
             response = HttpResponse(200, text.encode(), "text/plain; version=0.0.4; charset=utf-8")
         elif request.path.startswith("/v3/"):
-            error = {"code": Code.UNAVAILABLE, "message": f"rusd: not serving: {reason}"}
-            response = HttpResponse(503, json.dumps(error).encode(), "application/json")
+            error = error_body(Code.UNAVAILABLE, f"rusd: not serving: {reason}")
+            response = HttpResponse(503, error, "application/json")
         elif request.path.startswith("/livez") or (
             request.path == "/health" and "serializable=true" in request.query
         ):

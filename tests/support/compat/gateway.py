@@ -122,6 +122,8 @@ def normalize_json(content: object) -> object:
         # Leases with server-chosen IDs may have expired. The list is unordered.
         kept["leases"] = sorted((each for each in leases if each != {"ID": "<id>"}), key=str)
     if isinstance(message := kept.get("message"), str):
+        if kept.get("error") == message:  # as in etcd 3.5; 3.7 lacks this copy
+            del kept["error"]
         # rusd's messages for malformed JSON differ from etcd's.
         kept["message"] = re.sub(
             rf"^(?:{_JSON_ERROR_PREFIXES}).*", "invalid JSON", message, flags=re.DOTALL

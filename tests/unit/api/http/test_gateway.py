@@ -135,12 +135,19 @@ class GatewayHarness:
 async def test_gateway_enforces_and_validates_grpc_timeout() -> None:
     services = GatewayHarness()
     bad = await services.send_request("/v3/kv/range", "{}", grpc_timeout="1x").wait()
-    assert bad.status_and_json == (400, {"code": 3, "message": "invalid grpc-timeout: 1x"})
+    assert bad.status_and_json == (
+        400,
+        {"error": "invalid grpc-timeout: 1x", "code": 3, "message": "invalid grpc-timeout: 1x"},
+    )
     for path in ("/v3/kv/range", "/v3/lock/lock"):
         exchange = await services.send_request(path, "{}", grpc_timeout="20m").wait()
         assert exchange.status_and_json == (
             504,
-            {"code": 4, "message": "context deadline exceeded"},
+            {
+                "error": "context deadline exceeded",
+                "code": 4,
+                "message": "context deadline exceeded",
+            },
         )
     assert services.events[-1] == "closed"
     ((connection, stream, _, _),) = services.pending_calls
@@ -257,7 +264,7 @@ async def test_gateway_calls_pass_through_interceptor() -> None:
 
     services.dispatcher.set_gate(gate)
     exchange = await services.send_request("/v3/kv/put", "{}").wait()
-    assert exchange.status_and_json == (403, {"code": 7, "message": "closed"})
+    assert exchange.status_and_json == (403, {"error": "closed", "code": 7, "message": "closed"})
     assert seen == ["/etcdserverpb.KV/Put"]
 
 
