@@ -320,6 +320,8 @@ async def _serve_clients(
             if stopped.done():
                 return
         if member.consensus.replica.divergence is None:
+            # Testcontainers waits for the first of etcd's two lines, most scripts for the second.
+            log.info("grpc service status changed", service="", status="SERVING")
             log.info("ready to serve client requests")
             on_ready()
         _notify_systemd(READY, log)

@@ -19,6 +19,7 @@ EXPECTED_LOG_PATTERNS = (
     r"raft\.node: [0-9a-f]+ elected leader [0-9a-f]+ at term 2",
     "serving client traffic insecurely; this is strongly discouraged!",
     "ready to serve client requests",
+    '"grpc service status changed","service":"","status":"SERVING"',
     "request stats",
     "finished scheduled compaction",
     "starting defragment",
