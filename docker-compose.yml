@@ -16,6 +16,13 @@ x-member: &member
   restart: on-failure
   init: true
   stop_grace_period: 30s
+  # Each check starts Python, and costs as much CPU time as an idle member uses in ten seconds.
+  healthcheck:
+    test: [CMD, rusd, healthcheck]
+    interval: 30s
+    timeout: 6s
+    start_period: 60s
+    start_interval: 1s
 
 x-environment: &environment
   ETCD_DATA_DIR: /var/lib/rusd
@@ -24,6 +31,7 @@ x-environment: &environment
   ETCD_INITIAL_CLUSTER: rusd1=http://rusd1:2380,rusd2=http://rusd2:2380,rusd3=http://rusd3:2380
   ETCD_INITIAL_CLUSTER_STATE: new
   ETCD_INITIAL_CLUSTER_TOKEN: rusd-compose
+  ETCD_AUTO_COMPACTION_RETENTION: 1h
 
 services:
   rusd1:

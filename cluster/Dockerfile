@@ -4,7 +4,7 @@
 #   docker exec rusd etcdctl put greeting hello
 #
 # Configure it with etcd's flags or ETCD_* variables: see docs/getting-started/container-image.md.
-ARG PYTHON=3.11-slim-bookworm
+ARG PYTHON=3.13-slim-trixie
 
 FROM python:${PYTHON} AS build
 RUN apt-get update && apt-get install --yes --no-install-recommends gcc libc6-dev
@@ -32,22 +32,25 @@ LABEL org.opencontainers.image.title=rusd org.opencontainers.image.licenses=Apac
 # private.
 RUN groupadd --system --gid 900 rusd \
     && useradd --system --uid 900 --gid rusd --home-dir /var/lib/rusd --shell /sbin/nologin rusd \
-    && install -d -o rusd -g rusd -m 1777 /var/lib/rusd /bitnami/etcd /bitnami/etcd/data \
-    && ln -s /opt/rusd/bin/rusd /usr/local/bin/etcd \
-    && ln -s /opt/rusd/bin/rusd /usr/local/bin/etcdctl \
-    && ln -s /opt/rusd/bin/rusd /usr/local/bin/etcdutl
+    && install -d -o rusd -g rusd -m 1777 /var/lib/rusd /archive \
+    && install -d -o 1001 -g 0 -m 1777 /bitnami/etcd /bitnami/etcd/data /opt/bitnami/etcd \
+    && install -d -m 1777 /var/lib/etcd \
+    && install -d /var/etcd /opt/bitnami/etcd/bin /opt/bitnami/scripts/etcd \
+    && for name in etcd etcdctl etcdutl; do \
+        ln -s /opt/rusd/bin/rusd /usr/local/bin/$name && ln -s /opt/rusd/bin/rusd /opt/bitnami/etcd/bin/$name; done \
+    && for name in entrypoint healthcheck run setup; do ln -s /opt/rusd/bin/rusd /opt/bitnami/scripts/etcd/$name.sh; done
 COPY --from=build /opt/rusd /opt/rusd
 COPY cluster/image/rusd /opt/rusd/bin/rusd
 ENV PATH=/opt/rusd/bin:$PATH
 # gRPC's own resolver times out on short Service names in a cluster whose upstream DNS server is unreachable.
 ENV GRPC_DNS_RESOLVER=native
 # There is no USER, because kubeadm and most Compose files for etcd provide directories that only root can use. The
-# member switches to the owner of its data directory, by default rusd (rusd/cli/container.py).
-WORKDIR /var/lib/rusd
-VOLUME /var/lib/rusd
+# member switches to the owner of its data directory, which is rusd on a new volume at /var/lib/rusd
+# (rusd/cli/container.py).
+# As in etcd's image, there is no VOLUME, which would look like one that the user has mounted, and no HEALTHCHECK:
+# Swarm resolves a member's name only once it is healthy, so no quorum would form.
+WORKDIR /var/lib/etcd
 EXPOSE 2379 2380
-# Each check starts Python, and costs as much CPU time as an idle member uses in ten seconds.
-HEALTHCHECK --interval=30s --timeout=6s --start-period=60s CMD ["rusd", "healthcheck"]
 # Exec form, so that rusd itself receives SIGTERM and shuts down gracefully.
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["rusd"]

@@ -4,8 +4,9 @@ They accept what users give to etcd's official image and to Bitnami's
 (docs/getting-started/container-image.md):
 
 1. The command may be a program on PATH, such as `etcd`, or only flags.
-2. The data directory defaults to the volume that is mounted, and without flags the member listens
-   for clients on all addresses.
+2. The defaults are etcd's, unless a variable or a volume shows that the service was written for
+   Bitnami's image or for this one. A setting that cannot have its effect is an error if the member
+   would lose data or be less protected without it.
 3. A member that starts as root continues as the owner of the data directory, and so does a command
    that changes its data. A restore stays root to read its input, and gives that user the result.
 """
@@ -21,9 +22,11 @@ from typing import Final, NamedTuple, NoReturn
 from rusd import cli
 from rusd.config import ConfigError, load
 from rusd.config.errors import exit_with_config_error
+from rusd.config.flags import DEFAULTS, FLAGS
 from rusd.config.loader import HELP_FLAGS, parse_command_line
+from rusd.config.root_password import TRUE_VALUES
 from rusd.runtime.files import exists, list_directory
-from rusd.runtime.ownership import RESTORES_FOR_OWNER, owner_of
+from rusd.runtime.ownership import RESTORES_FOR_OWNER, closest_status, owner_of
 
 _ALIASES: Final[Mapping[str, tuple[str, ...]]] = {
     "rusd": (),
@@ -34,6 +37,14 @@ _ALIASES: Final[Mapping[str, tuple[str, ...]]] = {
 """The arguments of `rusd` that each name of this program stands for."""
 _SHARED_MODE: Final = 0o1777
 """The mode of the image's mount points, which lets any user ID use a new volume."""
+_BITNAMI_OWNER: Final = (1001, 0)
+"""The user and group IDs of Bitnami's image."""
+_BITNAMI_SCRIPTS: Final = "/opt/bitnami/scripts/etcd/"
+_BITNAMI_AUTH_VARIABLES: Final = frozenset(
+    ("ALLOW_NONE_AUTHENTICATION", "ETCD_ROOT_PASSWORD", "ETCD_ROOT_PASSWORD_FILE")
+)
+"""Bitnami's start script requires one of these, so they identify a service for that image."""
+_BITNAMI_RESTORE_VARIABLES: Final = ("ETCD_START_FROM_SNAPSHOT", "ETCD_DISASTER_RECOVERY")
 
 
 class Volumes(NamedTuple):
@@ -59,29 +70,53 @@ class Volumes(NamedTuple):
         """The data directory of Bitnami's image."""
         return self.root / "bitnami/etcd/data"
 
+    @property
+    def bitnami_home(self) -> Path:
+        """The working directory of Bitnami's image."""
+        return self.root / "opt/bitnami/etcd"
+
+    @property
+    def bitnami_config(self) -> Path:
+        """The configuration file that Bitnami's image uses if it exists."""
+        return self.bitnami_home / "conf/etcd.yaml"
+
     def containing(self, path: Path) -> Path | None:
         """Returns the mount point of the volume that `path` is in, if any."""
         return next((each for each in (path, *path.parents) if each in self.mount_points), None)
 
-    def default_data_dir(self) -> Path:
-        """Returns the well-known directory that has data, or else one that is on a volume.
+    def is_persistent(self, data_dir: Path) -> bool:
+        """Returns whether the data in `data_dir` is on a volume."""
+        return self.containing(data_dir.resolve() / "member") is not None
+
+    def find_data_dir(self, name: str) -> Path | None:
+        """Returns the default data directory, of any of the images, that has data, or else one that
+        is on a volume. `name` is the member's.
 
         Raises ConfigError if several have data, and OSError.
         """
-        official = list_directory(self.root, "*.etcd")  # etcd's default, in its image's directory
-        known = (self.bitnami, *official, self.rusd, *list_directory(self.rusd, "*.etcd"))
+        # Before 3.5.7, the working directory of etcd's image was the root.
+        official = (each / f"{name}.etcd" for each in (Path.cwd(), self.root))
+        own = (self.rusd, *list_directory(self.rusd, "*.etcd"))
+        known = dict.fromkeys((self.bitnami, *official, *own))
         used = [each for each in known if exists(each / "member")]
         if len(used) > 1:
             raise ConfigError(
                 f"found data in {' and '.join(map(str, used))}: choose one with ETCD_DATA_DIR"
             )
-        return used[0] if used else next(filter(self.containing, known), self.rusd)
+        return used[0] if used else next(filter(self.is_persistent, known), None)
 
 
 def main() -> NoReturn:
     """Runs the command in `sys.argv`, and exits with its exit code."""
     args = expand_aliases(sys.argv)
     command = args[0] if args and not args[0].startswith("-") else ""
+    if command.startswith(_BITNAMI_SCRIPTS):
+        exit_with_config_error(
+            ConfigError(
+                f"{command} is not supported: remove the container's command and entrypoint, "
+                "because the member does the setup itself"
+            )
+        )
     if command and command not in cli.SUBCOMMANDS and shutil.which(command):
         os.execvp(command, args)
     try:
@@ -93,7 +128,7 @@ def main() -> NoReturn:
     except OSError as error:
         advice = (
             "; run the container as the owner of the volume (--user or runAsUser), which is "
-            "900:900 if this image has created it"
+            "900:900 if this image has created it, or 1001:0 in /bitnami"
         )
         is_denied = isinstance(error, PermissionError)
         exit_with_config_error(ConfigError(f"{error}{advice if is_denied else ''}"))
@@ -108,6 +143,8 @@ def expand_aliases(argv: Sequence[str]) -> list[str]:
     The entry point is `rusd`, so a container's command `etcdctl get a` arrives as `rusd etcdctl get
     a`. Both become `ctl get a`.
     """
+    if argv[0].startswith(_BITNAMI_SCRIPTS):
+        return ["healthcheck"] if argv[0].endswith("/healthcheck.sh") else list(argv)
     args = [*_ALIASES.get(os.path.basename(argv[0]), ()), *argv[1:]]
     return expand_aliases(args) if args and os.path.basename(args[0]) in _ALIASES else args
 
@@ -115,22 +152,74 @@ def expand_aliases(argv: Sequence[str]) -> list[str]:
 def default_variables(
     flags: Mapping[str, str], environ: Mapping[str, str], volumes: Volumes
 ) -> dict[str, str]:
-    """Returns the ETCD_* variables to add for a member with these command-line flags.
+    """Returns the environment variables to set for a member with these command-line flags.
 
     Raises ConfigError or OSError.
     """
-    if flags.get("config-file") or environ.get("ETCD_CONFIG_FILE"):
-        return {}
+
+    def setting(flag: str) -> str:
+        return flags.get(flag) or environ.get(_variable_of(flag), "")
+
+    variables = {}
+    is_for_bitnami = not _BITNAMI_AUTH_VARIABLES.isdisjoint(environ)
+    if is_for_bitnami and not environ.get("ALLOW_NONE_AUTHENTICATION"):
+        variables["ALLOW_NONE_AUTHENTICATION"] = "no"  # a password may be empty by mistake
+    if not flags and exists(volumes.bitnami_config):
+        if environ.get("ETCD_INITIAL_CLUSTER"):  # Bitnami's script writes it into the file
+            raise ConfigError(
+                f"ETCD_INITIAL_CLUSTER is not supported beside {volumes.bitnami_config}: "
+                "move it into that file, as initial-cluster"
+            )
+        return variables | {"ETCD_CONFIG_FILE": str(volumes.bitnami_config)}
+    if setting("config-file"):
+        return variables
     defaults = {}
-    if "data-dir" not in flags and not environ.get("ETCD_DATA_DIR"):
-        defaults["ETCD_DATA_DIR"] = str(volumes.default_data_dir())
-    # A command line that was written for etcd must not expose more than it does there.
-    if not flags and not environ.get("ETCD_JOIN"):
-        advertised = environ.get("ETCD_ADVERTISE_CLIENT_URLS", "")
-        scheme = "https" if "https:" in advertised or environ.get("ETCD_CERT_FILE") else "http"
-        defaults["ETCD_LISTEN_CLIENT_URLS"] = f"{scheme}://0.0.0.0:2379"
-        defaults["ETCD_ADVERTISE_CLIENT_URLS"] = f"{scheme}://localhost:2379"
-    return {name: value for name, value in defaults.items() if not environ.get(name)}
+    if not setting("data-dir"):
+        found = volumes.find_data_dir(setting("name") or DEFAULTS.name)
+        if found or is_for_bitnami:
+            defaults["data-dir"] = str(found or volumes.bitnami)
+    # A service that was written for etcd's image must not expose more than it does there.
+    is_for_rusd = not flags and volumes.rusd in volumes.mount_points
+    if (is_for_bitnami or is_for_rusd) and not setting("join"):
+        has_tls = "https:" in setting("advertise-client-urls") or setting("cert-file")
+        scheme = "https" if has_tls else "http"
+        defaults["listen-client-urls"] = f"{scheme}://0.0.0.0:2379"
+        defaults["advertise-client-urls"] = f"{scheme}://localhost:2379"
+    return variables | {
+        _variable_of(flag): value
+        for flag, value in defaults.items()
+        if flag not in flags and not setting(flag)
+    }
+
+
+def reject_unsupported_variables(environ: Mapping[str, str]) -> None:
+    """Raises ConfigError for a variable with which Bitnami's scripts configure or restore etcd."""
+    settings = {*map(_variable_of, FLAGS), *_BITNAMI_AUTH_VARIABLES, *_BITNAMI_RESTORE_VARIABLES}
+    for name in sorted(filter(environ.get, environ)):
+        if name.startswith("ETCD_CFG_"):
+            remedy = "replace the prefix ETCD_CFG_ with ETCD_ in all variables"
+        elif name not in settings and name.removesuffix("_FILE") in settings:
+            remedy = f"set {name.removesuffix('_FILE')} to the file's content instead"
+        elif name in _BITNAMI_RESTORE_VARIABLES and environ[name].lower() in TRUE_VALUES:
+            remedy = "unset it, and restore a snapshot with `etcdutl snapshot restore`"
+        else:
+            continue
+        raise ConfigError(f"{name} is not supported: {remedy}")
+
+
+def check_persistence(data_dir: Path, volumes: Volumes) -> None:
+    """Raises ConfigError if `data_dir` is on no volume, although one was mounted for the data.
+
+    The images resolve a relative `data_dir` differently, and Bitnami's ignores ETCD_DATA_DIR.
+    """
+    resolved = (each / data_dir for each in (volumes.root, volumes.bitnami_home, volumes.rusd))
+    intended = next(filter(volumes.is_persistent, (*resolved, volumes.bitnami)), None)
+    if intended is not None and not volumes.is_persistent(data_dir):
+        raise ConfigError(
+            f"the data directory {data_dir.absolute()} would be lost with the container, because "
+            f"it is not on the volume: change it to {intended} (--data-dir, ETCD_DATA_DIR, or "
+            "data-dir in a configuration file such as etcd.yaml)"
+        )
 
 
 def check_volumes(data_dir: Path, volumes: Volumes) -> None:
@@ -142,27 +231,39 @@ def check_volumes(data_dir: Path, volumes: Volumes) -> None:
             reject_overlooked_etcd_data(data_dir, directory)
 
 
+def member_owner(data_dir: Path, volumes: Volumes) -> tuple[int, int]:
+    """Returns the user and group IDs for a member: those of its data, or Bitnami's if root has
+    opened Bitnami's volume to that user, as with `chmod 777`. Raises OSError.
+    """
+    status = closest_status(data_dir)
+    is_open = status.st_mode & (stat.S_IWGRP if status.st_gid == 0 else stat.S_IWOTH)
+    is_new = data_dir == volumes.bitnami and not exists(data_dir / "member")
+    return _BITNAMI_OWNER if status.st_uid == 0 and is_open and is_new else owner_of(data_dir)
+
+
 def become_owner(data_dir: Path) -> None:
     """Switches from root to the owner of the data, and makes a new volume private.
 
     The process keeps its supplementary groups, through which Kubernetes grants access to secrets.
-    Without the capabilities to switch, it stays root, unless another user's data already exists.
-    Raises ConfigError in that case, and OSError.
+    Without the capabilities to switch, it stays root, unless another user's data already exists
+    or the directory is Bitnami's. Raises ConfigError in those cases, and OSError.
     """
-    user, group = owner_of(data_dir)
+    image = Volumes(frozenset())
+    user, group = member_owner(data_dir, image)
     if os.getuid() == 0 and user != 0:
         try:
             os.setgroups([each for each in os.getgroups() if each != 0])
             os.setgid(group)
             os.setuid(user)
         except PermissionError as error:
-            if exists(data_dir / "member"):  # its owner could not read the files that root adds
+            # The owner could not read the files that root adds, and Bitnami's etcd is never root.
+            if exists(data_dir / "member") or (user, group) == _BITNAMI_OWNER:
                 raise ConfigError(
                     f"cannot switch to the owner of {data_dir} without the capabilities SETUID "
                     f"and SETGID; run the container with --user {user}:{group}, or runAsUser"
                 ) from error
         else:
-            os.environ["HOME"] = str(Volumes(frozenset()).rusd)
+            os.environ["HOME"] = str(image.rusd)
     if exists(data_dir):
         status = data_dir.stat()
         if (status.st_uid, stat.S_IMODE(status.st_mode)) == (os.getuid(), _SHARED_MODE):
@@ -174,13 +275,22 @@ def _prepare_member(args: Sequence[str]) -> Path | None:
     flags = parse_command_line(args)
     if flags.keys() & {*HELP_FLAGS, "version"}:
         return None
+    reject_unsupported_variables(os.environ)
     volumes = Volumes.mounted()
     os.environ.update(default_variables(flags, os.environ, volumes))
-    data_dir = Path(load(args, os.environ).data_dir).absolute()
+    if os.environ.get("ETCD_CONFIG_FILE") == str(volumes.bitnami_config):
+        os.chdir(volumes.bitnami_home)  # for the file's relative paths
+    config = load(args, os.environ)
+    data_dir = Path(config.data_dir).absolute()
     # A standby starts empty on purpose, and copies etcd's data through the client API.
-    if not flags.get("standby-of") and not os.environ.get("ETCD_STANDBY_OF"):
+    if not config.standby_of:
         check_volumes(data_dir, volumes)
+    check_persistence(Path(config.data_dir), volumes)
     return data_dir
+
+
+def _variable_of(flag: str) -> str:
+    return "ETCD_" + flag.upper().replace("-", "_")
 
 
 def _data_dir_option(args: Sequence[str]) -> Path | None:

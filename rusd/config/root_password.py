@@ -8,7 +8,8 @@ from rusd.config.errors import ConfigError
 
 _MAX_PASSWORD_BYTES: Final = 72
 """The limit of bcrypt."""
-_TRUE_VALUES: Final = ("yes", "true", "1")
+TRUE_VALUES: Final = ("yes", "true", "1")
+"""What Bitnami's scripts take for true, in lower case."""
 
 
 def read_root_password(path: str, environ: Mapping[str, str]) -> str:
@@ -38,7 +39,7 @@ def read_root_password(path: str, environ: Mapping[str, str]) -> str:
     if (path and not password) or size > _MAX_PASSWORD_BYTES:
         raise ConfigError(f"{source}: the password must have 1 to {_MAX_PASSWORD_BYTES} bytes")
     allow_none = environ.get("ALLOW_NONE_AUTHENTICATION") or "yes"
-    if not password and allow_none.lower() not in _TRUE_VALUES:
+    if not password and allow_none.lower() not in TRUE_VALUES:
         raise ConfigError(
             f"ALLOW_NONE_AUTHENTICATION={allow_none} requires a root password: "
             "set ETCD_ROOT_PASSWORD or ETCD_ROOT_PASSWORD_FILE"

@@ -14,10 +14,15 @@ elsewhere, the owner of a parent directory may be a user who must not read the d
 """
 
 
+def closest_status(data_dir: Path) -> os.stat_result:
+    """Returns the status of the data, or of the directory in which it is created."""
+    paths = (data_dir / "member", data_dir, *data_dir.parents)
+    return next(each for each in paths if exists(each)).stat()
+
+
 def owner_of(data_dir: Path) -> tuple[int, int]:
     """Returns the user and group IDs of the data, or of the directory in which it is created."""
-    paths = (data_dir / "member", data_dir, *data_dir.parents)
-    status = next(each for each in paths if exists(each)).stat()
+    status = closest_status(data_dir)
     return status.st_uid, status.st_gid
 
 

@@ -1,7 +1,7 @@
 """Builds the container image with a Docker engine, and runs it as its documentation does.
 
 `python -m tests.e2e.containers.image [FILE]`, as root, with debootstrap, and Docker with its
-compose and buildx plugins: ten minutes, mostly compiling. The image is written to FILE, which is
+compose and buildx plugins: about twenty minutes. The image is written to FILE, which is
 what `tests/e2e/containers/kubeadm` and `tests/e2e/containers/lab` need. With `--uncompiled
 --no-checks`, a second build takes seconds, because the layers are cached in ~/.cache/rusd-tests.
 """
@@ -11,6 +11,7 @@ import fcntl
 import json
 import os
 import re
+import shutil
 import subprocess
 import tempfile
 import threading
@@ -21,12 +22,15 @@ from contextlib import contextmanager
 from functools import partial
 from itertools import count
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
+
+import yaml
 
 from tests.e2e.containers.debian_root import PIP_CERT, ROOT, create_debian_root
 from tests.e2e.containers.dockerfile import stages
 from tests.e2e.containers.engine import DockerEngine
 from tests.e2e.suites.programs import path_from_script
+from tests.support.certificates import Certificates
 from tests.support.members import Member
 
 _TIMEOUT_S: Final = 60.0
@@ -45,6 +49,7 @@ _MEMBERS: Final = {
 }  # fmt: skip
 """The compose file's services by their published ports."""
 _ETCDCTL: Final = ("etcdctl", f"--endpoints={','.join(_MEMBERS)}", "--command-timeout=5s")
+_SHAPES: Final = yaml.safe_load(Path(__file__).with_name("services.yaml").read_text())
 
 
 def build(engine: DockerEngine, *, compiled: bool) -> None:
@@ -73,10 +78,21 @@ def save_offline_base(engine: DockerEngine, file: Path) -> None:
     engine.docker("save", "--output", file, "offline-base")
 
 
-def check_readme_commands(engine: DockerEngine) -> None:
+def copy_checkout(directory: Path, *, compiled: bool) -> Path:
+    """Copies the checkout to `directory`, where the documented commands may write files."""
+    ignored = shutil.ignore_patterns(".git", ".venv*", ".*_cache", "backup.db", "*.override.yml")
+    shutil.copytree(ROOT, directory, ignore=ignored)
+    directory.chmod(0o700)  # a restore must read a private backup
+    dockerfile = directory / "cluster/Dockerfile"
+    dockerfile.write_text(dockerfile.read_text().replace("COMPILE=1", f"COMPILE={int(compiled)}"))
+    return directory
+
+
+def check_readme_commands(engine: DockerEngine, checkout: Path) -> None:
     """Runs the README's Compose and membership commands as written, without a prebuilt image."""
     blocks = re.findall(r"```sh\n((?:docker|etcdctl) [^`]+)", (ROOT / "README.md").read_text())
-    up, use, add, remove, clean_up = (partial(engine.run, "sh", "-ec", each) for each in blocks)
+    shell = ("env", f"--chdir={checkout}", "sh", "-ec")
+    up, use, add, remove, clean_up = (partial(engine.run, *shell, each) for each in blocks)
     members = partial(engine.run, "etcdctl", "member", "list")
     read_from_fourth = partial(engine.run, "etcdctl", "--endpoints=:12379", "get", "greeting")
     assert not engine.docker("images", "--quiet", "rusd")
@@ -98,16 +114,15 @@ def check_readme_commands(engine: DockerEngine) -> None:
     print("the README's commands", flush=True)
 
 
-def check_compose_guide(engine: DockerEngine, directory: Path) -> None:
+def check_compose_guide(engine: DockerEngine, checkout: Path) -> None:
     """Runs the commands of the Compose guide as written, with writes and failures in between."""
-    directory.mkdir(0o700)  # for the backup
-    shell = ("env", f"--chdir={directory}", f"COMPOSE_FILE={ROOT}/docker-compose.yml", "sh", "-ec")
+    shell = ("env", f"--chdir={checkout}", "sh", "-ec")
     blocks = re.findall("```sh([^`]+)", (ROOT / "docs/getting-started/compose.md").read_text())
     (
         up, add, down_and_up, remove, upgrade, remove_third, add_learner, promote, back_up,
-        *restore, clean_up,
+        *restore, enable_archive, archive_status, recover, clean_up,
     ) = (partial(engine.run, *shell, each) for each in blocks)  # fmt: skip
-    compose = partial(engine.docker, "compose")
+    compose = partial(engine.docker, "compose", f"--project-directory={checkout}")
     written: list[str] = []
 
     def expect_voters(step: str, *numbers: int) -> None:
@@ -141,7 +156,10 @@ def check_compose_guide(engine: DockerEngine, directory: Path) -> None:
         engine.run("sh", "-ec", "echo FROM rusd | docker build --label=old --tag=rusd -")
         compose("up", "--wait")
         old_containers = set(compose("ps", "--quiet").split())
+        override = checkout / "docker-compose.override.yml"
+        override.write_text("services: {rusd1: {profiles: [spare]}}")  # as after its replacement
         upgrade()
+        override.unlink()
         assert old_containers.isdisjoint(compose("ps", "--quiet").split())
         expect_voters("upgrade", 1, 2, 3)
 
@@ -166,7 +184,21 @@ def check_compose_guide(engine: DockerEngine, directory: Path) -> None:
     expect_voters("restore", 1, 2, 3)
     assert re.search(" 900 +rusd", engine.docker("top", "rusd-rusd1-1", "-o", "pid,uid,comm"))
     assert not compose("exec", "-T", "rusd1", "find", "/var/lib/rusd", "!", "-user", "rusd")
+
+    enable_archive()
+    _retry_until(": OK", archive_status)
+    put = json.loads(engine.run(*_ETCDCTL, "put", "written/last", "1", "-w", "json"))
+    written.append("written/last")
+    engine.run(*_ETCDCTL, "del", "--prefix", "written/")
+    at_revision = recover.args[-1].replace("10m", str(put["header"]["revision"]))
+    (checkout / "backup.db").unlink()
+    _retry_until("Restored", partial(engine.run, *shell, at_revision))
+    for step in restore:
+        step()
+    expect_voters("point-in-time recovery", 1, 2, 3)
+    _retry_until(": OK", archive_status)
     clean_up()
+    engine.docker("volume", "rm", "rusd-archive")
     assert not engine.docker("ps", "--all", "--quiet")
     assert not engine.docker("volume", "ls", "--quiet")
 
@@ -195,15 +227,13 @@ def _writing(engine: DockerEngine, acknowledged: list[str]) -> Iterator[None]:
 
 def check_single_member(engine: DockerEngine) -> None:
     """Runs the example commands of cluster/Dockerfile, and checks a graceful stop and a restart."""
-    engine.docker("run", "--detach", "--name=rusd", "-p=2379:2379", "-v=rusd:/var/lib/rusd", "rusd")
-    state = "{{.State.Health.Status}} {{.State.ExitCode}}"
-    _retry_until("healthy 0", lambda: engine.docker("inspect", "--format", state, "rusd"))
+    _start_healthy(engine, "--name=rusd", "-p=2379:2379", "-v=rusd:/var/lib/rusd", "rusd")
     engine.docker("exec", "rusd", "etcdctl", "put", "greeting", "hello")
     engine.docker("exec", "rusd", "etcdctl", "snapshot", "save", "/tmp/db")
     engine.docker("exec", "rusd", "etcdutl", "snapshot", "restore", "/tmp/db", "--data-dir=/tmp/a")
     assert _user_of(engine, "rusd") == "900"
     engine.docker("stop", "rusd")
-    assert engine.docker("inspect", "--format", state, "rusd").split()[1] == "0"
+    assert engine.docker("inspect", "--format={{.State.ExitCode}}", "rusd").strip() == "0"
     engine.docker("start", "rusd")
     _retry_until("hello", lambda: engine.run("etcdctl", "get", "greeting", "--print-value-only"))
     engine.docker("rm", "--force", "--volumes", "rusd")
@@ -275,6 +305,74 @@ def check_official_command(engine: DockerEngine, volume: Path) -> None:
     print("the official image's command", flush=True)
 
 
+def check_service(engine: DockerEngine, shape: dict[str, Any], directory: Path) -> None:
+    """Runs a shape of services.yaml: start, health check, write, recreate, read."""
+    compose = partial(engine.docker, "compose", f"--file={_write_project(shape, directory)}")
+    etcdctl = partial(engine.run, "env", f"--chdir={directory}", "etcdctl")
+    credentials = shape.get("client", "").split()
+
+    def start() -> str:
+        compose("up", "--wait")
+        _retry_until(shape.get("logs", ""), partial(compose, "logs"))
+        address = compose("exec", "-T", "m1", "hostname", "-i").strip()
+        return f"--endpoints={address}:2379"
+
+    try:
+        if shape["outcome"] == "private":
+            assert "connection refused" in _output(partial(etcdctl, start(), "get", "greeting"))
+        elif shape["outcome"] in ("persistent", "ephemeral"):
+            put = partial(etcdctl, start(), "put", "greeting", "hello")
+            _retry_until("OK", partial(put, *credentials))
+            assert _output(put).startswith("OK") == (not credentials)
+            compose("down")
+            value = _retry_until("", partial(etcdctl, start(), "get", "greeting", *credentials))
+            assert ("hello" in value) == (shape["outcome"] == "persistent")
+            if "user" in shape:
+                assert _user_of(engine, compose("ps", "--quiet").strip()) == str(shape["user"])
+        else:
+            compose("up", "--detach")
+            _retry_until("Exited (1)", partial(compose, "ps", "--all"))
+            assert shape["outcome"] in compose("logs")
+    except (AssertionError, RuntimeError, TimeoutError) as error:
+        error.add_note(compose("logs"))
+        raise
+    finally:
+        compose("down", "--volumes")
+
+
+def check_swarm_stack(engine: DockerEngine, directory: Path) -> None:
+    """Deploys three members to Swarm, which resolves only the names of healthy tasks."""
+    shape = _SHAPES["Bitnami as a cluster"]
+    # Virtual IP addresses would need a kernel with IPVS.
+    service = shape["service"] | {"deploy": {"endpoint_mode": "dnsrr"}}
+    file = _write_project(shape | {"service": service}, directory)
+    engine.docker("swarm", "init", "--advertise-addr=127.0.0.1")
+    engine.docker("stack", "deploy", "--resolve-image=never", f"--compose-file={file}", "stack")
+    etcdctl = "docker exec $(docker ps --quiet --filter name=stack_m1) etcdctl"
+    _retry_until("OK", partial(engine.run, "sh", "-c", f"{etcdctl} put greeting hello"))
+    for name in ("m2", "m3"):
+        get = f"{etcdctl} --endpoints={name}:2379 get greeting"
+        _retry_until("hello", partial(engine.run, "sh", "-c", get))
+    engine.docker("swarm", "leave", "--force")
+    print("a Swarm stack", flush=True)
+
+
+def _write_project(shape: dict[str, Any], directory: Path) -> Path:
+    """Writes the files that a shape of services.yaml needs, and returns the Compose file."""
+    (directory / "open").mkdir(parents=True)
+    (directory / "etcd.yaml").write_text(json.dumps(shape.get("config")))
+    Certificates.generate(directory / "pki")
+    for path in directory.rglob("*"):
+        path.chmod(0o777)
+    names = [f"m{number + 1}" for number in range(shape.get("members", 1))]
+    peers = ",".join(f"{name}=http://{name}:2380" for name in names)
+    service = re.sub(r"\bCLUSTER\b", peers, json.dumps(shape["service"] | {"image": "rusd"}))
+    services = {name: json.loads(re.sub(r"\bNAME\b", name, service)) for name in names}
+    file = directory / "compose.yaml"
+    file.write_text(json.dumps({"services": services, "volumes": dict.fromkeys(names)}))
+    return file
+
+
 def check_etcd_volume_is_rejected(engine: DockerEngine, volume: Path) -> None:
     """Mounts a volume with real etcd's data, laid out and owned as Bitnami's image leaves it."""
     etcd = Member(("etcd",), volume.parent)
@@ -290,6 +388,7 @@ def check_etcd_volume_is_rejected(engine: DockerEngine, volume: Path) -> None:
         [f"-v={volume}:/bitnami/etcd"],
         [f"-v={volume}:/bitnami/etcd", "--env=ETCD_DATA_DIR=/var/lib/rusd"],
         [f"-v={volume}:/var/lib/rusd"],
+        [f"-v={volume}:/var/lib/etcd"],
         [f"-v={volume}:/var/lib/rusd", "--user=12345"],
         [f"-v={volume}:/bitnami/etcd", "--user=12345"],
     ):
@@ -342,7 +441,8 @@ def _service_states(engine: DockerEngine) -> str:
 
 def _start_healthy(engine: DockerEngine, *arguments: str) -> None:
     """Starts a container with these arguments of `docker run`, and waits for its health check."""
-    name = engine.docker("run", "--detach", "--health-interval=2s", *arguments).split()[0]
+    check = ("--health-cmd=rusd healthcheck", "--health-interval=2s")
+    name = engine.docker("run", "--detach", *check, *arguments).split()[0]
     try:
         state = partial(engine.docker, "inspect", "--format=is {{.State.Health.Status}}", name)
         _retry_until("is healthy", state)
@@ -421,8 +521,9 @@ def main() -> None:
         with DockerEngine(Path(name, "docker"), networks=True) as engine:
             engine.docker("load", "--input", base)
             engine.docker("tag", "offline-base", _BASE_IMAGE)
-            check_readme_commands(engine)
-            check_compose_guide(engine, Path(name, "guide"))
+            checkout = copy_checkout(Path(name, "checkout"), compiled=not options.uncompiled)
+            check_readme_commands(engine, checkout)
+            check_compose_guide(engine, checkout)
             engine.docker("load", "--input", file)
             check_single_member(engine)
             check_without_capabilities(engine)
@@ -430,9 +531,13 @@ def main() -> None:
             check_bitnami_variables(engine)
             check_official_command(engine, Path(name, "official"))
             check_etcd_volume_is_rejected(engine, Path(name, "bitnami"))
+            for number, (title, shape) in enumerate(_SHAPES.items()):
+                print(f"service: {title}", flush=True)
+                check_service(engine, shape, Path(name, f"service{number}"))
             check_compose_cluster(engine)
         with DockerEngine(Path(name, "docker"), networks=True) as engine:
             check_compose_cluster_after_reboot(engine)
+            check_swarm_stack(engine, Path(name, "swarm"))
     print("the image and docker-compose.yml serve")
 
 

@@ -9,6 +9,7 @@ import re
 import shlex
 import tomllib
 from collections.abc import Mapping
+from contextlib import chdir
 from pathlib import Path
 from typing import Any
 
@@ -38,11 +39,11 @@ def single_instruction(stage: list[Instruction], name: str) -> str:
     return found
 
 
-def health_endpoint() -> str:
-    """Returns the endpoint that the image's health check probes."""
-    command = json.loads(single_instruction(stages()[-1], "HEALTHCHECK").partition("CMD ")[2])
-    assert command[:2] == ["rusd", "healthcheck"]
-    endpoint = healthcheck.parse_arguments(command[2:])["endpoint"]
+def health_endpoint(service: Mapping[str, Any]) -> str:
+    """Returns the endpoint that a service's health check probes."""
+    command = service["healthcheck"]["test"]
+    assert command[:3] == ["CMD", "rusd", "healthcheck"]
+    endpoint = healthcheck.parse_arguments(command[3:])["endpoint"]
     assert isinstance(endpoint, str)
     return endpoint
 
@@ -58,6 +59,7 @@ def test_compose_has_three_members_that_agree_on_their_cluster(compose: dict[str
     assert len(members) == 3
     for name, config in members.items():
         assert config.notices == ()
+        assert config.auto_compaction_period
         assert config.name == name
         assert compose["services"][name]["hostname"] == name
         own = {each.name: each.peer_urls for each in config.initial_cluster}
@@ -91,7 +93,7 @@ def test_compose_ports_and_health_checks_match_the_listeners(compose: dict[str, 
         assert (listened.host, listened.port) == ("0.0.0.0", int(inside))
         assert (advertised.host, advertised.port) == (name, listened.port)
         assert config.listen_peer_urls[0].port == config.initial_advertise_peer_urls[0].port
-        assert health_endpoint() == f"http://127.0.0.1:{listened.port}"
+        assert health_endpoint(service) == f"http://127.0.0.1:{listened.port}"
     assert outside == {2379, 12379, 22379, 32379}
 
 
@@ -122,19 +124,36 @@ def test_image_runs_as_non_root_and_stops_on_sigterm(tmp_path: Path) -> None:
     final = stages()[-1]
     assert json.loads(single_instruction(final, "ENTRYPOINT")) == ["rusd"]
     assert ("COPY", "cluster/image/rusd /opt/rusd/bin/rusd") in final
-    config = load([], default_variables({}, {}, Volumes(frozenset(), tmp_path)))
+    volumes = Volumes(frozenset([tmp_path / "var/lib/rusd"]), tmp_path)
+    with chdir(tmp_path):
+        config = load([], default_variables({}, {}, volumes))
     data_dir = config.data_dir.removeprefix(str(tmp_path))
-    assert data_dir == single_instruction(final, "VOLUME") == single_instruction(final, "WORKDIR")
     assert f"install -d -o rusd -g rusd -m 1777 {data_dir}" in single_instruction(final, "RUN")
-    names = [name for name, _ in final]
-    assert names.index("RUN") < names.index("VOLUME")
     exposed = set(map(int, single_instruction(final, "EXPOSE").split()))
     assert exposed == {
         *(url.port for url in config.listen_client_urls),
         *(url.port for url in config.listen_peer_urls),
     }
     assert single_instruction(final, "STOPSIGNAL") == "SIGTERM"
-    assert health_endpoint() == f"http://127.0.0.1:{config.listen_client_urls[0].port}"
+
+
+def test_image_has_the_defaults_of_etcds_image() -> None:
+    final = dict(stages()[-1])
+    assert final["WORKDIR"] == "/var/lib/etcd"
+    assert not final.keys() & {"HEALTHCHECK", "USER", "VOLUME"}
+
+
+@pytest.mark.parametrize("page", ["README.md", "docs/getting-started/compose.md"])
+def test_documents_never_name_a_service_in_down(page: str) -> None:
+    """Compose 2.26 would also delete the volumes of the other services."""
+    assert not re.search(r"down (--volumes|-v) \w", (ROOT / page).read_text())
+
+
+def test_examples_that_publish_the_client_port_mount_the_volume() -> None:
+    """Without it, the member listens only on localhost."""
+    for file in filter(Path.is_file, (ROOT / "README.md", *ROOT.glob("cluster/*"))):
+        for command in re.findall("docker run .*:2379 .*", file.read_text()):
+            assert ":/var/lib/rusd " in command, file
 
 
 def test_dockerignore_admits_all_files_that_the_image_copies() -> None:

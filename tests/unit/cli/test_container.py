@@ -16,6 +16,14 @@ from rusd.runtime.ownership import transfer_tree
 from rusd.storage.format_version import EtcdDataError
 from tests.support.backup.files import put_record, restore_snapshot, write_snapshot
 
+_BITNAMI = {"ALLOW_NONE_AUTHENTICATION": "yes"}
+
+
+@pytest.fixture(autouse=True)
+def _image_working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "var/lib/etcd").mkdir(parents=True)
+    monkeypatch.chdir(tmp_path / "var/lib/etcd")
+
 
 def _volumes(root: Path, *mounted: str) -> Volumes:
     return Volumes(frozenset(root / each for each in ("var/lib/rusd", *mounted)), root)
@@ -38,6 +46,8 @@ def _touch(path: Path) -> None:
         ("/usr/local/bin/etcdctl endpoint health", "ctl endpoint health"),
         ("/usr/local/bin/etcdutl snapshot status a", "ctl snapshot status a"),
         ("rusd sh -c etcd", "sh -c etcd"),
+        ("/opt/bitnami/scripts/etcd/healthcheck.sh", "healthcheck"),
+        ("/opt/bitnami/scripts/etcd/setup.sh", "/opt/bitnami/scripts/etcd/setup.sh"),
     ],
 )
 def test_program_names_are_aliases(command: str, expected: str) -> None:
@@ -54,6 +64,8 @@ def test_program_names_are_aliases(command: str, expected: str) -> None:
         (("bitnami/etcd",), "var/lib/rusd/member/FORMAT", "var/lib/rusd"),
         ((), "var/lib/rusd/a.etcd/member/FORMAT", "var/lib/rusd/a.etcd"),
         (("default.etcd",), "default.etcd/member/snap/db", "default.etcd"),
+        (("var/lib/etcd",), "", "var/lib/etcd/default.etcd"),
+        (("var/lib/etcd",), "var/lib/etcd/other.etcd/member/FORMAT", "var/lib/etcd/default.etcd"),
     ],
 )
 def test_default_data_dir_is_where_the_data_or_the_volume_is(
@@ -61,14 +73,14 @@ def test_default_data_dir_is_where_the_data_or_the_volume_is(
 ) -> None:
     if file:
         _touch(tmp_path / file)
-    assert _volumes(tmp_path, *mounted).default_data_dir() == tmp_path / expected
+    assert _volumes(tmp_path, *mounted).find_data_dir("default") == tmp_path / expected
 
 
 def test_two_directories_with_data_need_a_choice(tmp_path: Path) -> None:
     _touch(tmp_path / "var/lib/rusd/member/FORMAT")
     _touch(tmp_path / "bitnami/etcd/data/member/snap/db")
     with pytest.raises(ConfigError, match="choose one with ETCD_DATA_DIR"):
-        _volumes(tmp_path).default_data_dir()
+        _volumes(tmp_path).find_data_dir("default")
 
 
 @pytest.mark.parametrize(
@@ -88,6 +100,85 @@ def test_member_listens_on_all_addresses_only_without_flags(
     variables = environ | default_variables(flags, environ, _volumes(tmp_path))
     config = load([f"--{name}={value}" for name, value in flags.items()], variables)
     assert [str(url) for url in config.listen_client_urls] == [listened]
+
+
+@pytest.mark.parametrize(
+    ("flags", "environ", "host"),
+    [
+        ({}, {}, "localhost"),
+        ({}, {"ETCD_NAME": "a"}, "localhost"),
+        ({}, _BITNAMI, "0.0.0.0"),
+        ({}, {"ETCD_ROOT_PASSWORD": "secret"}, "0.0.0.0"),
+        ({"name": "a"}, _BITNAMI, "0.0.0.0"),
+        ({"listen-client-urls": "http://127.0.0.1:1"}, _BITNAMI, "127.0.0.1"),
+    ],
+)
+def test_member_listens_as_in_the_image_that_the_service_was_written_for(
+    tmp_path: Path, flags: dict[str, str], environ: dict[str, str], host: str
+) -> None:
+    variables = environ | default_variables(flags, environ, Volumes(frozenset(), tmp_path))
+    config = load([f"--{name}={value}" for name, value in flags.items()], variables)
+    assert [url.host for url in config.listen_client_urls] == [host]
+
+
+def test_empty_root_password_must_be_allowed(tmp_path: Path) -> None:
+    empty = {"ETCD_ROOT_PASSWORD": ""}
+    with pytest.raises(ConfigError, match="requires a root password"):
+        load([], empty | default_variables({}, empty, _volumes(tmp_path)))
+    allowed = empty | _BITNAMI
+    load([], allowed | default_variables({}, allowed, _volumes(tmp_path)))
+
+
+def test_bitnami_configuration_file_is_used_without_flags(tmp_path: Path) -> None:
+    volumes = _volumes(tmp_path)
+    _touch(file := tmp_path / "opt/bitnami/etcd/conf/etcd.yaml")
+    assert default_variables({}, _BITNAMI, volumes) == {"ETCD_CONFIG_FILE": str(file)}
+    assert "ETCD_CONFIG_FILE" not in default_variables({"name": "a"}, _BITNAMI, volumes)
+    with pytest.raises(ConfigError, match="move it into that file"):
+        default_variables({}, {"ETCD_INITIAL_CLUSTER": "a=http://a:2380"}, volumes)
+
+
+@pytest.mark.parametrize(
+    ("name", "harmless"),
+    [
+        ("ETCD_CFG_CLIENT_CERT_AUTH", {"ETCD_CFG_NAME": ""}),
+        ("ETCD_CLIENT_CERT_AUTH_FILE", {"ETCD_CONFIG_FILE": "a"}),
+        ("ETCD_CERT_FILE_FILE", {"ETCD_CERT_FILE": "a"}),
+        ("ALLOW_NONE_AUTHENTICATION_FILE", {"ETCD_ROOT_PASSWORD_FILE": "a"}),
+        ("ETCD_START_FROM_SNAPSHOT", {"ETCD_START_FROM_SNAPSHOT": "no"}),
+        ("ETCD_DISASTER_RECOVERY", {"ETCD_ON_K8S": "yes"}),
+    ],
+)
+def test_variables_of_bitnami_scripts_are_rejected(name: str, harmless: dict[str, str]) -> None:
+    container.reject_unsupported_variables(harmless)
+    with pytest.raises(ConfigError, match=f"{name} is not supported"):
+        container.reject_unsupported_variables({name: "True"})
+
+
+@pytest.mark.parametrize("mounted", ["data", "opt/bitnami/etcd", "bitnami/etcd", "var/lib/rusd"])
+def test_data_dir_beside_its_volume_is_rejected(tmp_path: Path, mounted: str) -> None:
+    def check(*mount_points: str) -> None:
+        volumes = Volumes(frozenset(tmp_path / each for each in mount_points), tmp_path)
+        container.check_persistence(Path("data"), volumes)
+
+    check("certificates")
+    check(mounted, "var/lib/etcd")
+    with pytest.raises(ConfigError, match=f"change it to .*/{mounted}"):
+        check(mounted)
+
+
+@pytest.mark.skipif(os.getuid() != 0, reason="needs a directory of root")
+@pytest.mark.parametrize(("mode", "user"), [(0o777, 1001), (0o775, 1001), (0o755, 0)])
+def test_bitnami_user_takes_a_new_volume_that_is_open_to_it(
+    tmp_path: Path, mode: int, user: int
+) -> None:
+    volumes = _volumes(tmp_path)
+    tmp_path.chmod(mode)
+    assert container.member_owner(volumes.bitnami, volumes) == (user, 0)
+    assert container.member_owner(tmp_path / "other", volumes) == (0, 0)
+    _touch(volumes.bitnami / "member/FORMAT")
+    (volumes.bitnami / "member").chmod(mode)
+    assert container.member_owner(volumes.bitnami, volumes) == (0, 0)
 
 
 @pytest.mark.parametrize(
