@@ -29,8 +29,9 @@ RUN /tools/bin/pip wheel --no-cache-dir --no-deps --no-build-isolation --wheel-d
 FROM python:${PYTHON}
 LABEL org.opencontainers.image.title=rusd org.opencontainers.image.licenses=Apache-2.0
 # A new volume inherits the mode of its mount point, and any user ID must be able to use it. The member's own files are
-# private.
-RUN groupadd --system --gid 900 rusd \
+# private. The base image has no bytecode for the standard library, which every start would otherwise compile.
+RUN python -m compileall -q /usr/local/lib \
+    && groupadd --system --gid 900 rusd \
     && useradd --system --uid 900 --gid rusd --home-dir /var/lib/rusd --shell /sbin/nologin rusd \
     && install -d -o rusd -g rusd -m 1777 /var/lib/rusd /archive \
     && install -d -o 1001 -g 0 -m 1777 /bitnami/etcd /bitnami/etcd/data /opt/bitnami/etcd \
