@@ -27,7 +27,7 @@ from rusd.api.validate import (
     has_too_many_fields,
 )
 from rusd.maintenance.compactor import Compactor
-from rusd.mvcc.execution.fast_path import CompareAndPut, parse_fast_path_txn
+from rusd.mvcc.execution.fast_path import CompareAndWrite, parse_fast_path_txn
 from rusd.mvcc.execution.ranges import read_range
 from rusd.mvcc.execution.read_only_txn import read_only_txn
 from rusd.mvcc.execution.read_set import uncached_keys
@@ -180,12 +180,12 @@ class KVService:
             self._general_txn(call)
         elif len(message) > self._max_request_bytes:
             client.fail(tag, errors.REQUEST_TOO_LARGE)
-        elif isinstance(shortcut, CompareAndPut) and self._has_costly_read(shortcut, message):
+        elif isinstance(shortcut, CompareAndWrite) and self._has_costly_read(shortcut, message):
             self._pipeline.write(RequestKind.TXN, call, shortcut)
         else:
             self._proposer.propose(RequestKind.TXN, message, shortcut, client, tag)
 
-    def _has_costly_read(self, txn: CompareAndPut, message: bytes) -> bool:
+    def _has_costly_read(self, txn: CompareAndWrite, message: bytes) -> bool:
         """Returns whether the value that a failed compare returns needs memory or the disk."""
         is_large = self._keyspace.size_of(txn.failure_read_key) > UNRESERVED_BYTES + len(message)
         return is_large or bool(uncached_keys(self._keyspace, txn))

@@ -8,7 +8,7 @@ from struct import Struct
 from typing import Final, NamedTuple
 from zlib import crc32
 
-from rusd.mvcc.execution.fast_path import CompareAndPut, ParsedTxn
+from rusd.mvcc.execution.fast_path import CompareAndWrite, ParsedTxn
 from rusd.mvcc.execution.txn import PUT, RANGE, TxnPlan, WriteResult
 from rusd.mvcc.execution.txn_executor import apply_small_txn
 from rusd.mvcc.store.backend import get, scan_prefix
@@ -135,7 +135,7 @@ def _conditional_put(request: ParsedTxn) -> tuple[bytes, bytes]:
     Such a transaction is applied in one step. When it writes, it reads nothing for its response,
     so no local limit can interrupt it before it is charged.
     """
-    if isinstance(request, CompareAndPut) and request.compare_key == request.key:
+    if isinstance(request, CompareAndWrite) and request.compare_key == request.key:
         return request.key, request.value
     if (
         isinstance(request, TxnPlan)

@@ -121,10 +121,13 @@ class TargetFinder:
         if isinstance(plan, TxnPlan):
             targets.branches = self._add_txn(plan, targets)
             return targets
-        # The fast paths write only in the success branch, and only with puts.
+        # The fast paths write only in the success branch, with puts or with one delete.
         for is_write, key, _, lease in plan.required_permissions():
             is_audited = is_write and key.startswith(self._prefixes)
-            target = _put(key, lease) if is_write else _read(key, b"")
+            if is_write:
+                target = _put(key, lease) if plan.has_puts else _delete(key, b"")
+            else:
+                target = _read(key, b"")
             (targets.audited if is_audited else targets.others).append(target)
         targets.branches = _EMPTY_BRANCH, _Branch(targets.audited, {})
         return targets

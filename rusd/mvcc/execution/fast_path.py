@@ -1,6 +1,6 @@
 """Fast paths for the three kinds of write that make up nearly all traffic.
 
-These are a put with only key and value, Kubernetes' compare-and-put transaction, and a transaction
+These are a put with only key and value, Kubernetes' conditional put or delete, and a transaction
 of only puts. They are parsed directly from the wire bytes, without the protobuf library.
 """
 
@@ -8,6 +8,7 @@ from functools import partial
 from typing import Final
 
 from rusd.mvcc.execution.txn import (
+    DELETE_RANGE,
     PUT,
     RANGE,
     SUCCEEDED_FIELD,
@@ -23,6 +24,8 @@ from rusd.mvcc.store.encoding import u64_at, varint_at
 from rusd.mvcc.store.errors import LeaseNotFoundError
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.mvcc.store.prefix_quotas import UsageChanges, enforce_limits
+
+_ONE_DELETED_FIELD: Final = b"\x10\x01"
 
 
 def _length_at(message: bytes, position: int) -> tuple[int, int]:
@@ -49,9 +52,9 @@ def parse_plain_put(message: bytes) -> PlainPut | None:
     return PlainPut(key, message[position:]) if position + size == len(message) else None
 
 
-class CompareAndPut:
-    """A fast path for Kubernetes' update transaction: put if a key's mod revision matches, else
-    optionally get.
+class CompareAndWrite:
+    """A fast path for Kubernetes' create, update and delete: put or delete one key if a key's mod
+    revision matches, else optionally get.
 
     It gives the same result as the general path (`TxnPlan`), and is about twice as fast.
     """
@@ -60,12 +63,11 @@ class CompareAndPut:
         "compare_key",
         "expected_mod_revision",
         "failure_read_key",
+        "has_puts",
         "key",
         "lease",
         "value",
     )
-
-    has_puts: Final = True
 
     def __init__(
         self,
@@ -75,7 +77,11 @@ class CompareAndPut:
         value: bytes,
         lease: int,
         failure_read_key: bytes,
+        *,
+        has_puts: bool = True,
     ) -> None:
+        self.has_puts = has_puts
+        """False if it deletes `key`."""
         # The key to compare, and its expected mod revision.
         self.compare_key = compare_key
         self.expected_mod_revision = mod_revision
@@ -105,6 +111,8 @@ class CompareAndPut:
         keyspace.counters.txns += 1
         row = content.index.get(self.compare_key)
         if (0 if row is None else u64_at(row, 0)) == self.expected_mod_revision:
+            if not self.has_puts:
+                return _delete_key(keyspace, self.key)
             if self.lease and self.lease not in keyspace.leases:
                 raise LeaseNotFoundError
             if content.quotas.is_active:
@@ -117,6 +125,17 @@ class CompareAndPut:
         body = keyspace.responses.build(partial(read_key, keyspace, self.failure_read_key))
         parts = encode_response_op(RANGE, keyspace.txn_op_header(), body)
         return end_write(keyspace, b"".join(parts))
+
+
+def _delete_key(keyspace: Keyspace, key: bytes) -> WriteResult:
+    """Applies a success branch that deletes one key, and ends the transaction."""
+    body = b""
+    if keyspace.is_live(key):
+        keyspace.counters.deletes += 1
+        keyspace.delete(key)
+        body = _ONE_DELETED_FIELD
+    response = b"".join(encode_response_op(DELETE_RANGE, keyspace.txn_op_header(), body))
+    return keyspace.end_txn(), SUCCEEDED_FIELD + response
 
 
 def _end_puts(keyspace: Keyspace, count: int) -> WriteResult:
@@ -165,19 +184,21 @@ class MultiPut:
         return _end_puts(keyspace, len(requests))
 
 
-ParsedTxn = TxnPlan | CompareAndPut | MultiPut
+ParsedTxn = TxnPlan | CompareAndWrite | MultiPut
 """A parsed transaction in any of its forms, ready to be applied."""
 
 
-def parse_fast_path_txn(message: bytes, max_puts: int = 1 << 62) -> CompareAndPut | MultiPut | None:
-    """Parses a serialized TxnRequest by hand, if it is a compare-and-put or consists only of puts.
+def parse_fast_path_txn(
+    message: bytes, max_puts: int = 1 << 62
+) -> CompareAndWrite | MultiPut | None:
+    """Parses a serialized TxnRequest by hand, if it is Kubernetes' or consists only of puts.
 
     Returns None for any other field layout, or for more than `max_puts` puts. This is ten times as
     fast as protobuf and `TxnPlan`.
     """
     try:
         return (
-            _parse_compare_and_put(message)
+            _parse_compare_and_write(message)
             if message[0] == 0x0A
             else _parse_multi_put(message, max_puts)
         )
@@ -227,7 +248,7 @@ def _parse_put_op(message: bytes, position: int) -> tuple[bytes, bytes, int, int
     return key, value, lease, end
 
 
-def _parse_compare_and_put(message: bytes) -> CompareAndPut | None:
+def _parse_compare_and_write(message: bytes) -> CompareAndWrite | None:
     # Compare: target MOD, key, mod revision.
     size, position = _length_at(message, 1)
     end = position + size
@@ -243,18 +264,36 @@ def _parse_compare_and_put(message: bytes) -> CompareAndPut | None:
     mod_revision, position = varint_at(message, position + 1)
     if position != end or message[end] != 0x12:
         return None
-    key, value, lease, end = _parse_put_op(message, end + 1)
+    _, position = _length_at(message, end + 1)
+    has_puts = message[position] == 0x12
+    value = b""
+    lease = 0
+    if has_puts:
+        key, value, lease, end = _parse_put_op(message, end + 1)
+    else:
+        key, end = _parse_key_op(message, end + 1, 0x1A)  # a delete
     failure_read_key = b""
-    if end < len(message):
-        # The failure branch: a RequestOp with a range that has only a key.
-        size, position = _length_at(message, end + 1)
-        if message[end] != 0x1A or position + size != len(message) or message[position] != 0x0A:
-            return None
-        size, position = _length_at(message, position + 1)
-        if position + size != len(message) or message[position] != 0x0A:
-            return None
-        size, position = _length_at(message, position + 1)
-        failure_read_key = message[position:]
-        if not size or size != len(failure_read_key):
-            return None
-    return CompareAndPut(compare_key, mod_revision, key, value, lease, failure_read_key)
+    if end < len(message) and message[end] == 0x1A:
+        failure_read_key, end = _parse_key_op(message, end + 1, 0x0A)  # a range
+    if end != len(message):
+        return None
+    return CompareAndWrite(
+        compare_key, mod_revision, key, value, lease, failure_read_key, has_puts=has_puts
+    )
+
+
+def _parse_key_op(message: bytes, position: int, tag: int) -> tuple[bytes, int]:
+    """Parses a RequestOp whose field `tag` is a request with only a key, starting at its length
+    prefix. Returns the key and the position after it. Raises IndexError for anything else.
+    """
+    size, position = _length_at(message, position)
+    end = position + size
+    if message[position] != tag:
+        raise IndexError
+    size, position = _length_at(message, position + 1)
+    if position + size != end or message[position] != 0x0A:
+        raise IndexError
+    size, position = _length_at(message, position + 1)
+    if not size or position + size != end:
+        raise IndexError
+    return message[position:end], end

@@ -2,7 +2,7 @@
 
 from typing import Any, Final
 
-from rusd.mvcc.execution.fast_path import CompareAndPut, parse_fast_path_txn
+from rusd.mvcc.execution.fast_path import CompareAndWrite, parse_fast_path_txn
 from rusd.mvcc.execution.ranges import sorts_or_filters
 from rusd.mvcc.execution.txn import DELETE_RANGE, PUT, RANGE, TXN, TxnPlan, count_keys_in
 from rusd.mvcc.store.encoding import u64_at
@@ -28,7 +28,7 @@ class ReadSet:
 
     def add(self, request: object) -> None:
         """Adds a parsed request of any kind. Both branches of a `TxnPlan` count."""
-        if isinstance(request, CompareAndPut):
+        if isinstance(request, CompareAndWrite):
             if self._builds_responses and request.failure_read_key:
                 meta = self._state.index.get(request.compare_key)
                 if (0 if meta is None else u64_at(meta, 0)) != request.expected_mod_revision:

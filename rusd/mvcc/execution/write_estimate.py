@@ -6,7 +6,7 @@ Estimates change between releases, so code that applies an entry must never use 
 from itertools import islice
 from typing import Final, TypeAlias
 
-from rusd.mvcc.execution.fast_path import CompareAndPut
+from rusd.mvcc.execution.fast_path import CompareAndWrite
 from rusd.mvcc.execution.ranges import key_bounds, sorts_or_filters
 from rusd.mvcc.execution.txn import (
     DELETE_RANGE,
@@ -24,7 +24,7 @@ from rusd.mvcc.store.state import KeyspaceState
 from rusd.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest
 from rusd.runtime.steps import Steps
 
-EstimatedWrite: TypeAlias = TxnPlan | CompareAndPut | PutRequest | DeleteRangeRequest
+EstimatedWrite: TypeAlias = TxnPlan | CompareAndWrite | PutRequest | DeleteRangeRequest
 """The writes that may read far more than their own size."""
 
 _SAMPLED_KEYS: Final = 32
@@ -84,7 +84,7 @@ def estimate_write(keyspace: Keyspace, request: EstimatedWrite) -> tuple[int, in
     if isinstance(request, TxnPlan):
         samples = max(2, _SAMPLED_KEYS // max(1, len(request.multi_key_requests)))
         work, size = _estimate_txn(keyspace, request, samples)
-    elif isinstance(request, CompareAndPut):
+    elif isinstance(request, CompareAndWrite):
         size = keyspace.size_of(request.failure_read_key)
         work = size // _BYTES_PER_KEY
     else:

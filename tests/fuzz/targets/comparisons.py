@@ -60,6 +60,8 @@ def plain_requests(data: bytes) -> None:
         if not isinstance(txn, MultiPut):
             revision = txn.expected_mod_revision
             parsed.compare.add(key=txn.compare_key, target=rpc.Compare.MOD, mod_revision=revision)
+            if not txn.has_puts:
+                parsed.success[0].request_delete_range.key = txn.key
             if txn.failure_read_key:
                 parsed.failure.add(request_range=rpc.RangeRequest(key=txn.failure_read_key))
         assert rpc.TxnRequest.FromString(data) == parsed

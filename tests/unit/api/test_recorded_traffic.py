@@ -30,7 +30,7 @@ _INTENDED_PATHS: Final = {
     f"Txn {_MOD}) success(request_put(key value)) {_ELSE_GET}": RequestPath.SHORTCUT,
     f"Txn {_MOD}=0) success(request_put(key value))": RequestPath.SHORTCUT,
     f"Txn {_MOD}=0) success(request_put(key value lease))": RequestPath.SHORTCUT,
-    f"Txn {_MOD}) success(request_delete_range(key)) {_ELSE_GET}": RequestPath.PIPELINE,
+    f"Txn {_MOD}) success(request_delete_range(key)) {_ELSE_GET}": RequestPath.SHORTCUT,
     "Range key range_end limit=10000": RequestPath.PIPELINE,
     # Patroni.
     "Put key value": RequestPath.SHORTCUT,

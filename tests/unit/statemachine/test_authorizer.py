@@ -15,7 +15,7 @@ from rusd.api import errors
 from rusd.auth.errors import AuthOldRevisionError, PermissionDeniedError, UserEmptyError
 from rusd.auth.permissions import IntervalSet
 from rusd.auth.store import AuthIdentity, AuthStore
-from rusd.mvcc.execution.fast_path import CompareAndPut
+from rusd.mvcc.execution.fast_path import CompareAndWrite
 from rusd.mvcc.execution.txn import TxnPlan
 from rusd.mvcc.store.errors import LeaseNotFoundError
 from rusd.node.after_entry import AfterEntryPhase
@@ -77,7 +77,7 @@ def update(put: PutRequest, guard: bytes = b"a", read: bytes = b"a") -> Any:
     """Returns a Kubernetes-style update transaction, which takes a fast path."""
     compare = Compare(key=guard, target=Compare.MOD, mod_revision=0)
     request = txn(put, failure=(RangeRequest(key=read),), compare=(compare,))
-    assert isinstance(parse_txn(request.SerializeToString()), CompareAndPut)
+    assert isinstance(parse_txn(request.SerializeToString()), CompareAndWrite)
     return request
 
 

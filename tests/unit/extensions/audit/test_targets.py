@@ -69,3 +69,14 @@ def test_applied_writes_and_response_fields_agree_with_protobuf() -> None:
         grant.ID = lease - (lease >> 63 << 64)
         data = grant.SerializeToString()
         assert second_field_of(data, 0, len(data)) == lease
+
+
+def test_kubernetes_delete_is_audited_as_a_delete() -> None:
+    finder = TargetFinder([], 128, cast(AuthStore, None))
+    delete = rpc.DeleteRangeRequest(key=b"k")
+    request = rpc.TxnRequest(
+        compare=[rpc.Compare(key=b"k", target=rpc.Compare.MOD, mod_revision=2)],
+        success=[rpc.RequestOp(request_delete_range=delete)],
+    )
+    expected = finder.find("/etcdserverpb.KV/DeleteRange", delete.SerializeToString()).audited
+    assert finder.find("/etcdserverpb.KV/Txn", request.SerializeToString()).audited == expected

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from rusd.api.validate import check_txn
 from rusd.mvcc.execution.fast_path import (
-    CompareAndPut,
+    CompareAndWrite,
     MultiPut,
     parse_fast_path_txn,
     parse_plain_put,
@@ -44,19 +44,25 @@ def kubernetes_update(key: bytes, value: bytes, mod: int, lease: int, *read: byt
     )
 
 
+def as_delete(request: TxnRequest) -> TxnRequest:
+    """Turns the put of a `kubernetes_update` into a delete."""
+    request.success[0].request_delete_range.key = request.success[0].request_put.key
+    return request
+
+
 def multi_put(*puts: PutRequest) -> TxnRequest:
     """Builds a transaction of only puts."""
     return TxnRequest(success=[RequestOp(request_put=put) for put in puts])
 
 
-def to_txn_request(put: CompareAndPut | MultiPut) -> TxnRequest:
+def to_txn_request(put: CompareAndWrite | MultiPut) -> TxnRequest:
     """Converts a parsed fast path transaction back to a TxnRequest."""
     if isinstance(put, MultiPut):
         return multi_put(*(PutRequest(key=key, value=v, lease=to) for key, v, to in put.puts))
     read = [put.failure_read_key] if put.failure_read_key else []
     request = kubernetes_update(put.key, put.value, put.expected_mod_revision, put.lease, *read)
     request.compare[0].key = put.compare_key
-    return request
+    return request if put.has_puts else as_delete(request)
 
 
 @pytest.mark.parametrize("key", [b"a", b"k" * 110, b"k" * 127, b"k" * 128, b"k" * 20_000])
@@ -66,7 +72,7 @@ def test_fast_path_parses_kubernetes_updates(key: bytes, size: int, mod: int, le
     for read in ([key], []):
         request = kubernetes_update(key, b"v" * size, mod, lease, *read)
         found = parse_fast_path_txn(request.SerializeToString())
-        assert isinstance(found, CompareAndPut)
+        assert isinstance(found, CompareAndWrite)
         assert to_txn_request(found) == request
         assert set(found.required_permissions()) == set(TxnPlan(request).required_permissions())
 
@@ -146,7 +152,8 @@ def test_fast_path_leaves_other_failure_reads_to_protobuf(read: RangeRequest) ->
 
 def test_txn_parser_notices_any_byte_that_is_off_by_one() -> None:
     two_puts = multi_put(PutRequest(key=b"a", value=b"v", lease=7), PutRequest(key=b"b"))
-    for request in kubernetes_update(b"k", b"v", 5, 7, b"k"), two_puts:
+    delete = as_delete(kubernetes_update(b"k", b"", 5, 0, b"k"))
+    for request in kubernetes_update(b"k", b"v", 5, 7, b"k"), delete, two_puts:
         valid = request.SerializeToString()
         assert parse_fast_path_txn(valid) is not None
         for at, change in product(range(len(valid)), (-1, 1)):
@@ -207,14 +214,16 @@ class MessageMutator:
             return self.join(*puts)
         compare = self.field(0x0A, b"\x10\x02", self.text(0x1A), b"\x30\x05")
         read = self.field(0x1A, self.field(0x0A, self.text(0x0A)))
-        return self.join(compare, puts[0], self.random.choice((b"", read, read, read)))
+        delete = self.field(0x12, self.field(0x1A, *self.put()))
+        write = self.random.choice((puts[0], puts[0], delete))
+        return self.join(compare, write, self.random.choice((b"", read, read, read)))
 
 
 @pytest.mark.parametrize("seed", range(2))
 def test_parsers_accept_only_what_protobuf_parses_to_the_same_request(seed: int) -> None:
     mutator = MessageMutator(seed)
     accepted = 0
-    for _ in range(3000):
+    for _ in range(4000):
         message = mutator.join(mutator.join(*mutator.put()))
         if (plain := parse_plain_put(message)) is not None:
             assert plain.key
@@ -247,7 +256,7 @@ def random_fast_path_request(source: random.Random, harness: KeyspaceHarness) ->
     read = source.sample([*keys, b"a"], source.randint(0, 1))
     request = kubernetes_update(keys[0], puts[0].value, mod, puts[0].lease, *read)
     request.compare[0].key = keys[-1]
-    return request
+    return as_delete(request) if source.random() < 0.3 else request
 
 
 def apply_and_observe(harness: KeyspaceHarness, request: Any, *, is_fast: bool) -> list[object]:

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from rusd.mvcc.execution.fast_path import CompareAndPut
+from rusd.mvcc.execution.fast_path import CompareAndWrite
 from rusd.mvcc.execution.read_set import ReadSet, uncached_keys
 from rusd.mvcc.execution.txn import TxnPlan
 from rusd.mvcc.store.keyspace import Keyspace
@@ -53,8 +53,8 @@ def test_read_set_has_the_uncached_values_that_a_request_reads_in_one_step(
         (txn(put(key)), 0, 0),
         (swap(put(key), 3), 0, 0),
         (swap(put(key), 2), 1, 0),
-        (CompareAndPut(b"missing", 0, key, b"", 0, key), 0, 0),
-        (CompareAndPut(b"missing", 1, key, b"", 0, key), 1, 0),
+        (CompareAndWrite(b"missing", 0, key, b"", 0, key), 0, 0),
+        (CompareAndWrite(b"missing", 1, key, b"", 0, key), 1, 0),
     ]
     for request, *counts in cases:
         for builds_responses, count in zip((True, False), counts, strict=True):

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from rusd.mvcc.execution import write_estimate
-from rusd.mvcc.execution.fast_path import CompareAndPut
+from rusd.mvcc.execution.fast_path import CompareAndWrite
 from rusd.mvcc.execution.txn import TxnPlan
 from rusd.mvcc.execution.write_estimate import (
     check_work_limit,
@@ -37,8 +37,8 @@ def test_estimate_counts_the_visited_keys_the_read_kibibytes_and_the_response(
         (DeleteRangeRequest(**_ALL), 101, 0),
         (DeleteRangeRequest(**_ALL, prev_kv=True), 300, 100 * kv),
         (DeleteRangeRequest(key=_KEY, prev_kv=True), 3, kv),
-        (CompareAndPut(_KEY, 0, _KEY, b"", 0, _KEY), 2, 2048),
-        (CompareAndPut(_KEY, 0, _KEY, b"", 0, b""), 0, 0),
+        (CompareAndWrite(_KEY, 0, _KEY, b"", 0, _KEY), 2, 2048),
+        (CompareAndWrite(_KEY, 0, _KEY, b"", 0, b""), 0, 0),
         (txn(compare=[Compare(**_ALL)]), 101, 0),
         (txn(compare=[Compare(**_ALL, target="VALUE")]), 301, 0),
         (txn(compare=[Compare(key=_KEY, target="VALUE")]), 3, 0),
