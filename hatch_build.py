@@ -105,7 +105,7 @@ def _compile(modules: list[str], directory: Path) -> dict[str, str]:
     )
     for extension in extensions:
         # Hidden symbols let calls within the library bypass the dynamic linker.
-        extension.extra_compile_args.append("-fvisibility=hidden")
+        extension.extra_compile_args = [*extension.extra_compile_args, "-fvisibility=hidden"]
 
     class Build(build_ext):  # on all cores: setuptools compiles the files of a library one by one
         def build_extensions(self) -> None:

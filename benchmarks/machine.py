@@ -15,7 +15,7 @@ from pathlib import Path
 from urllib.request import urlopen
 
 import rusd
-from rusd.runtime import syscalls
+from rusd.runtime import frequent_syscalls
 from tests.support.members import rusd_command
 
 _MIN_INTERVAL_S = 0.2  # the kernel counts CPU time in 10 ms ticks
@@ -42,7 +42,7 @@ def fsyncs_per_second(directory: Path) -> float:
         count = 0
         while time.monotonic() - started_at < 0.5:
             os.write(descriptor, bytes(350))
-            syscalls.sync_data(descriptor)
+            frequent_syscalls.sync_data(descriptor)
             count += 1
         return count / (time.monotonic() - started_at)
     finally:

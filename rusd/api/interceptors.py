@@ -338,23 +338,14 @@ class _RequireLeaderStream:
 
     def __init__(self, stream: ServerStream, handler: StreamHandler) -> None:
         self._stream = stream
-        self._handler = handler
-
-    def message(self, data: bytes) -> None:
-        self._handler.message(data)
-
-    def half_closed(self) -> None:
-        self._handler.half_closed()
-
-    def closed(self) -> None:
-        self._handler.closed()
-
-    def writable(self) -> None:
-        self._handler.writable()
+        self.message = handler.message
+        self.half_closed = handler.half_closed
+        self.closed = handler.closed
+        self.writable = handler.writable
 
     def end(self) -> None:
         if _is_open(self._stream):
-            self._handler.closed()
+            self.closed()
             self._stream.finish(errors.NO_LEADER)
 
 

@@ -21,7 +21,7 @@ from rusd.mvcc.store.limits import KEYSPACE_LIMITS, KeyspaceLimits
 from rusd.node.limits import REPLICATION_LIMITS, ReplicationLimits
 from rusd.peers.bootstrap_client import call_as_non_member
 from rusd.peers.transport import PeerTransport
-from rusd.runtime import syscalls
+from rusd.runtime import frequent_syscalls, syscalls
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.runtime.resolver import look_up_host
 from rusd.storage import quarantine
@@ -114,7 +114,7 @@ class Environment:
     """The wall clock, as Unix time."""
     thread_time: Callable[[], float] = clocks.thread_time
     """CPU time that the calling thread has used."""
-    count_sleeps: Callable[[], int] | None = syscalls.count_sleeps
+    count_sleeps: Callable[[], int] | None = frequent_syscalls.count_sleeps
     """How often the calling thread has slept in the kernel. None if `now` never runs without it."""
     sleep: Callable[[float], None] = clocks.sleep
     """Blocks the calling thread. Never call it on the event loop."""
@@ -125,9 +125,9 @@ class Environment:
     random: Random = _RANDOM
     random_salt: Callable[[int], bytes] = os.urandom
     """Returns the given number of unpredictable bytes, for the checksums of a WAL segment."""
-    write: Callable[[int, bytes, int], None] = syscalls.write
+    write: Callable[[int, bytes, int], None] = frequent_syscalls.write
     """Writes to a file, given its descriptor, the data and an offset."""
-    write_synced: Callable[[int, bytes, int], None] = syscalls.write_synced
+    write_synced: Callable[[int, bytes, int], None] = frequent_syscalls.write_synced
     """Writes to a file like `write`, and returns once the data is durable."""
     open_engine: Callable[..., Engine] = Engine
     """Opens the member's database, whose file sizes differ between runs."""

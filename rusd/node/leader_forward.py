@@ -8,7 +8,7 @@ from typing import Final, TypeVar
 from rusd.node.errors import NoLeaderError, TimedOutError
 from rusd.node.replica import Replica
 from rusd.peers.errors import PeerUnreachableError
-from rusd.peers.rpc_client import PeerCalls
+from rusd.peers.transport import Peers
 
 T = TypeVar("T")
 
@@ -17,7 +17,7 @@ RETRY_INTERVAL_S: Final = 0.05
 
 
 async def call_leader(
-    replica: Replica, peers: PeerCalls, method: int, body: bytes, timeout: float
+    replica: Replica, peers: Peers, method: int, body: bytes, timeout: float
 ) -> bytes:
     """Calls an RPC method on the leader, like `PeerTransport.call`.
 

@@ -247,11 +247,11 @@ class LeaseExpirer:
             self._next_scan_at = now + _CHECKPOINT_SCAN_INTERVAL_S
 
     def _checkpoint(self, leases: Iterable[Lease]) -> None:
-        reduced = (
+        reduced = [
             (lease, remaining_ttl)
             for lease in leases
             if (remaining_ttl := self._lessor.checkpoint_ttl(lease))
-        )
+        ]
         for batch in batched(reduced, _MAX_CHECKPOINTS_PER_REQUEST):
             checkpoints = [
                 LeaseCheckpoint(

@@ -22,8 +22,8 @@ from rusd.node.role import ClusterRole
 from rusd.pb.rpc_pb2 import LeaseTimeToLiveRequest, LeaseTimeToLiveResponse
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import PeerMethod
-from rusd.peers.rpc_client import PeerCalls
 from rusd.peers.rpc_server import RpcHandler
+from rusd.peers.transport import Peers
 from rusd.runtime.steps import Steps, Task, wait_for
 from rusd.runtime.tasks import run_steps
 from rusd.statemachine.alarms import FencedError
@@ -80,7 +80,7 @@ class LeaseRenewer:
         self,
         replica: Replica,
         reads: ReadBarrier,
-        peers: PeerCalls,
+        peers: Peers,
         lessor: Lessor,
         expirer: LeaseExpirer,
         role: ClusterRole,

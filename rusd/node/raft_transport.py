@@ -4,7 +4,7 @@ from typing import Final
 
 from rusd.node.replica import Replica
 from rusd.node.snapshot.sender import SnapshotSender
-from rusd.peers.transport import PeerTransport
+from rusd.peers.transport import Peers
 
 _GRPC_RECONNECT_BACKOFF: Final = 1.0, 1.6, 1.2
 """gRPC's default reconnect backoff: an initial delay of 1 s, a multiplier of 1.6, and a jitter
@@ -17,7 +17,7 @@ class RaftTransport:
     reconnected.
     """
 
-    def __init__(self, replica: Replica, peers: PeerTransport, snapshots: SnapshotSender) -> None:
+    def __init__(self, replica: Replica, peers: Peers, snapshots: SnapshotSender) -> None:
         self._replica = replica
         self._peers = peers
         self.send = peers.send

@@ -13,6 +13,7 @@ from typing import Final
 from rusd.peers.budgets import LoopTimeBudget, ReceiveMemoryBudget, TokenBucket
 from rusd.peers.connection import PeerConnection, TransportContext
 from rusd.peers.errors import HandshakeRejectedError, PeerProtocolError
+from rusd.peers.frame_handlers import InboundLink
 from rusd.peers.protocol import (
     MAX_HELLO_BYTES,
     PONG_FRAME,
@@ -22,12 +23,10 @@ from rusd.peers.protocol import (
     FrameKind,
     Hello,
     HelloResponse,
-    PeerMethod,
     RejectReason,
     check_compatible,
     check_history,
     decode_hello,
-    decode_message,
     decode_rpc_request,
     encode_hello_response,
     encode_rejection,
@@ -95,7 +94,7 @@ class PeerAcceptor:
         self._on_connected = on_connected
         self._on_disconnected = on_disconnected
         self._pending_handshakes: dict[PeerConnection, None] = {}
-        self._inbound_links: dict[tuple[int, int], _InboundLink] = {}
+        self.links: dict[tuple[int, int], InboundLink] = {}
         self._non_member_connections: dict[PeerConnection, None] = {}
         self._unknown_member_rate_limiter = TokenBucket(
             context.limits.max_unknown_members, _UNKNOWN_MEMBER_INTERVAL_S
@@ -145,7 +144,7 @@ class PeerAcceptor:
 
         Raises OSError if the member is not connected to this one, or does not connect in time.
         """
-        link = self._inbound_links.get((member, ConnectionType.CONTROL))
+        link = self.links.get((member, ConnectionType.CONTROL))
         if link is None:
             raise ConnectionError("the member cannot open a reverse connection")
         waiter: asyncio.Future[PeerConnection] = asyncio.get_running_loop().create_future()
@@ -162,14 +161,14 @@ class PeerAcceptor:
         """Returns the event loop time at which the member's inbound CONTROL connection was
         accepted, or None.
         """
-        link = self._inbound_links.get((member, ConnectionType.CONTROL))
+        link = self.links.get((member, ConnectionType.CONTROL))
         return link.connected_at if link is not None else None
 
     def is_dialed_by(self, member: int) -> bool:
         """Returns whether `member` has a CONTROL connection to this member that it dialed itself.
         False if it has none, or uses one that this member had to open for it.
         """
-        link = self._inbound_links.get((member, ConnectionType.CONTROL))
+        link = self.links.get((member, ConnectionType.CONTROL))
         return link is not None and not link.connection.is_reverse
 
     def update_members(self, members: Collection[int], removed: Collection[int]) -> None:
@@ -181,7 +180,7 @@ class PeerAcceptor:
         def has_left(member: int) -> bool:
             return member in removed or (member in previous and member not in members)
 
-        for (member, _), link in list(self._inbound_links.items()):
+        for (member, _), link in list(self.links.items()):
             if has_left(member):
                 # A removed member learns of its removal when it connects again.
                 link.connection.close("no longer a cluster member")
@@ -195,7 +194,7 @@ class PeerAcceptor:
         """Closes all inbound connections from `member`, including snapshot streams, so that it must
         reconnect and repeat the handshake.
         """
-        for (sender, _), link in list(self._inbound_links.items()):
+        for (sender, _), link in list(self.links.items()):
             if sender == member:
                 link.connection.abort(reason)
         for task in self._open_streams.get(member, ()):
@@ -312,9 +311,7 @@ class PeerAcceptor:
         Such a peer may be a real member: while this member was down, new members may have replaced
         all those that it knows.
         """
-        unknown_members = {
-            member for member, _ in self._inbound_links if member not in self.members
-        }
+        unknown_members = {member for member, _ in self.links if member not in self.members}
         unknown_members.add(hello.sender)
         return (
             bool(hello.peer_urls)
@@ -379,9 +376,15 @@ class PeerAcceptor:
         if purpose not in _PERSISTENT_CONNECTION_TYPES:
             self._open_stream(connection, member, purpose)
             return
-        previous = self._inbound_links.get((member, purpose))
-        link = self._inbound_links[member, purpose] = _InboundLink(
-            self, connection, member, purpose
+        previous = self.links.get((member, purpose))
+        link = self.links[member, purpose] = InboundLink(
+            self.context,
+            connection,
+            member,
+            purpose,
+            self.rpc_handlers,
+            self.on_messages,
+            self._on_link_lost,
         )
         connection.set_handler(link, member=member)
         self._apply_limits(link)
@@ -394,7 +397,7 @@ class PeerAcceptor:
                 member, urls if known else urls[:_MAX_UNKNOWN_MEMBER_URLS], connection.host
             )
 
-    def _apply_limits(self, link: "_InboundLink") -> None:
+    def _apply_limits(self, link: InboundLink) -> None:
         """Sets an inbound connection's maximum frame size and its shared CPU time and memory
         limits. They depend on the connection type, and on whether the sender is a known member and
         has a certificate.
@@ -426,12 +429,12 @@ class PeerAcceptor:
 
     # --- open connections --------------------------------------------------------------------
 
-    def on_link_lost(self, link: "_InboundLink", reason: str) -> None:
+    def _on_link_lost(self, link: InboundLink, reason: str) -> None:
         """Unregisters a member's inbound CONTROL or BULK connection after it has closed."""
         key = (link.member, link.purpose)
-        if self._inbound_links.get(key) is link:
-            del self._inbound_links[key]
-            is_gone = not any(member == link.member for member, _ in self._inbound_links)
+        if self.links.get(key) is link:
+            del self.links[key]
+            is_gone = not any(member == link.member for member, _ in self.links)
             if is_gone and link.member not in self.members:
                 self.context.peer_stats.pop(link.member, None)
             if link.purpose == ConnectionType.CONTROL:
@@ -478,63 +481,6 @@ class PeerAcceptor:
                 lost.__traceback__ = None
         # Without this delay, a stream that repeatedly fails immediately would flood the log.
         await asyncio.sleep(_FAILED_STREAM_DELAY_S)
-
-
-class _InboundLink:
-    """Handles the Raft messages, RPCs and pings that another member sends on an inbound CONTROL or
-    BULK connection. Implements `FrameHandler`.
-    """
-
-    def __init__(
-        self,
-        acceptor: PeerAcceptor,
-        connection: PeerConnection,
-        member: int,
-        purpose: int,
-    ) -> None:
-        """Creates the handler for an accepted connection from `member`. `purpose` is its
-        `ConnectionType`.
-        """
-        self.connection = connection
-        self.member = member
-        self.purpose = purpose
-        self.connected_at = asyncio.get_running_loop().time()
-        self._acceptor = acceptor
-        self._local_id = acceptor.context.member_id
-        self._rpc_dispatcher = RpcDispatcher(
-            acceptor.context,
-            connection,
-            member,
-            acceptor.context.limits.max_calls,
-        )
-
-    def handle_frames(self, connection: PeerConnection, frames: FrameIterator) -> None:
-        messages: list[Message] = []
-        try:
-            for kind, payload in frames:
-                if kind == FrameKind.MESSAGE:
-                    message = decode_message(payload)
-                    if message.to == self._local_id and message.sender == self.member:
-                        messages.append(message)
-                elif kind == FrameKind.PING:
-                    connection.enqueue(PONG_FRAME)
-                elif kind == FrameKind.CALL:
-                    call = decode_rpc_request(payload)
-                    if self.purpose == ConnectionType.BULK and call.method != PeerMethod.LINK_PROBE:
-                        raise PeerProtocolError(f"unexpected frame of kind {kind}")
-                    self._rpc_dispatcher.dispatch(
-                        call, self._acceptor.rpc_handlers.get(call.method)
-                    )
-                else:
-                    raise PeerProtocolError(f"unexpected frame of kind {kind}")
-        finally:
-            if messages:
-                self._acceptor.on_messages(messages)
-            connection.flush()
-
-    def on_connection_lost(self, _connection: PeerConnection, reason: str) -> None:
-        self._rpc_dispatcher.cancel()
-        self._acceptor.on_link_lost(self, reason)
 
 
 class _NonMemberSession:

@@ -5,22 +5,18 @@ import random
 from collections.abc import Sequence
 from contextlib import suppress
 from enum import Enum
-from functools import partial
 from typing import Final
 
 from rusd.peers.connection import PeerConnection, TransportContext
 from rusd.peers.dial import dial, handshake_on_reverse_connection
 from rusd.peers.errors import (
     HandshakeRejectedError,
-    PeerProtocolError,
     PeerUnreachableError,
 )
+from rusd.peers.frame_handlers import ResponseHandler
 from rusd.peers.inbound import PeerAcceptor
 from rusd.peers.protocol import (
     ConnectionType,
-    FrameIterator,
-    FrameKind,
-    PeerMethod,
     RejectReason,
 )
 from rusd.peers.rpc_client import RpcClient
@@ -69,9 +65,7 @@ class RemotePeer:
         self.control = PeerLink(self, ConnectionType.CONTROL)
         self.bulk = PeerLink(self, ConnectionType.BULK)
         self._reverse_dial_tasks = BackgroundTasks()
-        self.calls = RpcClient(
-            member, context.limits, partial(_connection_for, self.control, self.bulk)
-        )
+        self.calls = RpcClient(member, context.limits, self.control, self.bulk)
         self._status = _PeerStatus.NEW
         self._logged_errors: set[str] = set()
         """Connection errors that have been logged since the member was last connected."""
@@ -266,8 +260,6 @@ class RemotePeer:
 class PeerLink:
     """A persistent outbound connection to one member, which reconnects with backoff. Each member
     has two: CONTROL for heartbeats, votes and RPCs, and BULK for log entries.
-
-    It is also the `FrameHandler` of its connection.
     """
 
     def __init__(self, peer: RemotePeer, purpose: ConnectionType) -> None:
@@ -385,26 +377,12 @@ class PeerLink:
         bulk = self._connection_type == ConnectionType.BULK
         self.connection = connection
         self.connected_at = self._loop.time()
-        connection.set_handler(self, bulk=bulk, pings=True, member=member)
+        dial_reverse = None if bulk else self._peer.start_reverse_dial
+        handler = ResponseHandler(self._peer.calls, dial_reverse, self.on_connection_lost)
+        connection.set_handler(handler, bulk=bulk, pings=True, member=member)
         connection.resume()
         if self.connection is not None:
             self._peer.on_link_connected()
-
-    # --- FrameHandler ------------------------------------------------------------------------
-
-    def handle_frames(self, connection: PeerConnection, frames: FrameIterator) -> None:
-        """Handles the frames that the remote member sends back on an outbound connection: RPC
-        responses, pongs, and requests to open a connection for it.
-        """
-        for kind, payload in frames:
-            if kind == FrameKind.ANSWER:
-                self._peer.calls.handle_response(payload)
-            elif kind == FrameKind.PONG:
-                connection.on_pong()
-            elif kind == FrameKind.LEND and self._connection_type == ConnectionType.CONTROL:
-                self._peer.start_reverse_dial()
-            else:
-                raise PeerProtocolError(f"unexpected frame of kind {kind}")
 
     def on_connection_lost(self, connection: PeerConnection, reason: str) -> None:
         """Marks the link as disconnected, unless the connection was already replaced."""
@@ -412,7 +390,3 @@ class PeerLink:
             self.connection = None
             self.connected_at = None
             self._peer.on_link_lost(self, reason)
-
-
-def _connection_for(control: PeerLink, bulk: PeerLink, method: int) -> PeerConnection | None:
-    return (bulk if method == PeerMethod.LINK_PROBE else control).connection

@@ -9,37 +9,21 @@ from rusd.peers.connection import PeerConnection
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.limits import PeerLimits
 from rusd.peers.protocol import PeerMethod, RpcRequest, decode_rpc_response, encode_rpc_request
-from rusd.peers.rpc_server import RpcHandler
 from rusd.runtime.steps import Steps, wait_for
 
 
-class PeerCalls(Protocol):
-    """The RPC methods of `PeerTransport`. Compiled code that named that class would reject the
-    simulator's transport.
-    """
-
-    def register_rpc_steps(self, method: int, handler: RpcHandler) -> None: ...
-
-    def call_in_steps(
-        self, member: int, method: int, body: bytes, timeout: float
-    ) -> Steps[bytes]: ...
-
-    async def call(self, member: int, method: int, body: bytes, timeout: float) -> bytes: ...
+class _Link(Protocol):
+    connection: PeerConnection | None
 
 
 class RpcClient:
     """The RPCs to one member. Beyond `max_calls` in flight, they wait in the order of arrival."""
 
-    def __init__(
-        self,
-        member: int,
-        limits: PeerLimits,
-        connection_for: Callable[[int], PeerConnection | None],
-    ) -> None:
-        """`connection_for` returns the connection for an RPC method, if there is one now."""
+    def __init__(self, member: int, limits: PeerLimits, control: _Link, bulk: _Link) -> None:
         self._member = member
         self._limits = limits
-        self._connection_for = connection_for
+        self._control = control
+        self._bulk = bulk
         self._loop = asyncio.get_running_loop()
         self._last_call_id = 0
         self._admitted_count = 0
@@ -63,12 +47,12 @@ class RpcClient:
             self._forget(call_id)
 
     def _send(self, request: RpcRequest, done: Callable[[bytes | Exception], None]) -> None:
-        connection = self._connection_for(request.method)
+        link = self._bulk if request.method == PeerMethod.LINK_PROBE else self._control
+        connection = link.connection
         if connection is None:
             raise PeerUnreachableError(f"member {self._member:x} is not connected")
         frame = encode_rpc_request(request)
-        is_large = len(frame) > self._limits.max_control_frame_bytes
-        if is_large and request.method != PeerMethod.LINK_PROBE:
+        if link is self._control and len(frame) > self._limits.max_control_frame_bytes:
             raise PeerCallError("the call is too large")
         if not connection.enqueue(frame):
             raise PeerUnreachableError(f"the send queue to member {self._member:x} is full")

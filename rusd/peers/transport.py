@@ -19,7 +19,7 @@ import asyncio
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from functools import partial
 from math import inf
-from typing import Any
+from typing import Any, Protocol
 
 import rusd
 from rusd.peers.connection import PeerConnection, SecureDialer, TransportContext
@@ -27,7 +27,13 @@ from rusd.peers.errors import PeerUnreachableError
 from rusd.peers.inbound import PeerAcceptor, PeerStreamHandler
 from rusd.peers.limits import PeerLimits
 from rusd.peers.outbound import RemotePeer
-from rusd.peers.protocol import BULK_MESSAGE_KINDS, CommittedHistory, Hello, encode_message
+from rusd.peers.protocol import (
+    BULK_MESSAGE_KINDS,
+    CommittedHistory,
+    ConnectionType,
+    Hello,
+    encode_message,
+)
 from rusd.peers.rpc_server import RpcHandler
 from rusd.peers.stats import PeerStats
 from rusd.raft.message import Message
@@ -37,6 +43,26 @@ from rusd.runtime.steps import Steps
 from rusd.runtime.tasks import BackgroundTasks, run_steps
 from rusd.wire.address import join_host_port
 from rusd.wire.listener import FdQuota, Listener, TlsWrapper, with_optional_tls
+
+
+class Peers(Protocol):
+    """What compiled modules use of `PeerTransport`. If they named that class, they would reject the
+    simulator's transport.
+    """
+
+    def send(self, messages: Iterable[Message]) -> None: ...
+
+    def active_since(self, member: int) -> float | None: ...
+
+    def disconnect(self, member: int, reason: str) -> None: ...
+
+    def register_rpc_steps(self, method: int, handler: RpcHandler) -> None: ...
+
+    def call_in_steps(
+        self, member: int, method: int, body: bytes, timeout: float
+    ) -> Steps[bytes]: ...
+
+    async def call(self, member: int, method: int, body: bytes, timeout: float) -> bytes: ...
 
 
 class PeerTransport:
@@ -296,18 +322,14 @@ class PeerTransport:
         or None.
         """
         peer = self._peers.get(member)
-        if peer is None:
+        inbound = self._acceptor.links.get((member, ConnectionType.CONTROL))
+        if peer is None or inbound is None:
             return None
-        connected_times = (
-            peer.control.connected_at,
-            peer.bulk.connected_at,
-            self._acceptor.connected_since(member),
-        )
-        return (
-            None
-            if None in connected_times
-            else max(since for since in connected_times if since is not None)
-        )
+        control_at = peer.control.connected_at
+        bulk_at = peer.bulk.connected_at
+        if control_at is None or bulk_at is None:
+            return None
+        return max(control_at, bulk_at, inbound.connected_at)
 
     async def stop(self) -> None:
         """Closes all connections, allowing one second for queued messages to be sent."""

@@ -174,7 +174,7 @@ class Message:
         self.epoch = epoch
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True, init=False)
 class ReadState:
     """The result of a ReadIndex request: the read with `context` may be served once `index` is
     applied.
@@ -182,6 +182,10 @@ class ReadState:
 
     index: int
     context: bytes
+
+    def __init__(self, index: int, context: bytes) -> None:
+        self.index = index
+        self.context = context
 
 
 COMMIT_ONLY: Final = b"commit"

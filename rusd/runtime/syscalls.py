@@ -4,7 +4,6 @@ import ctypes
 import errno
 import fcntl
 import os
-import resource
 import struct
 import sys
 from collections.abc import Iterator
@@ -70,13 +69,6 @@ def disk_space(directory: Path) -> tuple[int, int]:
 def cpu_count() -> int:
     """Returns the number of CPUs that this process may use."""
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-
-
-def count_sleeps() -> int:
-    """Returns how often this thread has slept in the kernel, as for a disk. Being preempted does
-    not count. macOS counts for the whole process.
-    """
-    return resource.getrusage(getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)).ru_nvcsw
 
 
 def memory_limit_bytes(
@@ -150,32 +142,6 @@ def sync(fd: int) -> None:
     os.fsync(fd)
 
 
-def sync_data(fd: int) -> None:
-    """Makes a file's data durable, but not necessarily its timestamps (fdatasync). Raises
-    OSError.
-    """
-    if hasattr(os, "fdatasync"):
-        os.fdatasync(fd)
-    else:
-        sync(fd)
-
-
-def write(fd: int, data: bytes, offset: int) -> None:
-    """Writes all of `data` at `offset`, without fsync. Raises OSError."""
-    written = os.pwrite(fd, data, offset)
-    while written < len(data):
-        written += os.pwrite(fd, data[written:], offset + written)
-
-
-def write_synced(fd: int, data: bytes, offset: int) -> None:
-    """Writes all of `data` at `offset`, and returns once it is durable. Raises OSError.
-
-    `RWF_DSYNC` would save a system call, but 9p and uncached FUSE accept and ignore that flag.
-    """
-    write(fd, data, offset)
-    sync_data(fd)
-
-
 def allocate(fd: int, size: int) -> None:
     """Extends a file with zeros to `size` bytes, and reserves the disk space. Raises OSError."""
     current_size = os.fstat(fd).st_size
@@ -191,5 +157,6 @@ def allocate(fd: int, size: int) -> None:
             fcntl.fcntl(fd, _F_PREALLOCATE, request)
             os.ftruncate(fd, size)
             return
-    for start in range(current_size, size, _ZERO_FILL_CHUNK_BYTES):
-        write(fd, bytes(min(_ZERO_FILL_CHUNK_BYTES, size - start)), start)
+    while current_size < size:
+        zeros = bytes(min(_ZERO_FILL_CHUNK_BYTES, size - current_size))
+        current_size += os.pwrite(fd, zeros, current_size)

@@ -159,7 +159,7 @@ class BackgroundJobs:
             alarms=storage.alarms,
             db_size=storage.engine.live_size,
             quota_bytes=config.quota_backend_bytes,
-            memory_used=storage.stored_memory_bytes,
+            memory_used=storage.applier.stored_memory_bytes,
             max_memory_bytes=plan_memory().max_share_bytes,
             log=self._log,
         )

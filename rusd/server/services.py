@@ -136,7 +136,7 @@ class Services:
         )
         self._memory_pool = MemoryPool(
             plan_memory(),
-            storage.stored_memory_bytes,
+            storage.applier.stored_memory_bytes,
             dispatcher.memory,
             storage.keyspace.responses,
         )

@@ -60,10 +60,6 @@ class Storage:
         """See `ReplicatedState.observe_lease_deletions`."""
         self.applier.on_lease_deletion.append(observe)
 
-    def stored_memory_bytes(self) -> int:
-        """Returns the approximate memory of the key index and the leases."""
-        return self.keyspace.index_bytes + self.lessor.memory_bytes
-
     def stop_threads(self) -> None:
         """Waits until no thread uses the database."""
         self.keyspace.disk.stop()

@@ -792,6 +792,10 @@ class Applier:
             )
         return handlers
 
+    def stored_memory_bytes(self) -> int:
+        """Returns the approximate memory of the key index and the leases."""
+        return self.keyspace.index_bytes + self.lessor.memory_bytes
+
     def change_members(self, change: MemberChange) -> MembershipError | InternalError | None:
         """Applies a membership change. Returns the error if it is invalid or hits a bug; otherwise
         None.

@@ -52,7 +52,7 @@ from time import monotonic
 from typing import BinaryIO, Final
 
 from rusd.raft.message import Entry, HardState
-from rusd.runtime import syscalls
+from rusd.runtime import frequent_syscalls, syscalls
 from rusd.runtime.files import list_directory
 from rusd.runtime.histogram import DISK_LATENCY_BUCKETS_S, Histogram
 from rusd.storage.datadir import make_directory, sync_directory
@@ -177,7 +177,7 @@ class Wal:
     def __init__(
         self,
         directory: Path,
-        write_frame: PositionalWriter = syscalls.write_synced,
+        write_frame: PositionalWriter = frequent_syscalls.write_synced,
         remover: Executor | None = None,
         disk_space: Callable[[Path], tuple[int, int]] = syscalls.disk_space,
         limits: WalLimits = WAL_LIMITS,
@@ -188,7 +188,7 @@ class Wal:
 
         Args:
             directory: The directory of the segment files.
-            write_frame: Writes and syncs a frame. With `syscalls.write` (--unsafe-no-fsync), the
+            write_frame: Writes and syncs a frame. If it only writes (--unsafe-no-fsync), the
                 kernel decides when the frame reaches the disk.
             remover: Deletes old segments in the background. The default is a dedicated thread.
             disk_space: Returns the free and the total bytes of a path's file system.
@@ -554,7 +554,7 @@ class Wal:
         if self.snapshot.index:
             records += _snapshot_record(_KIND_RESET if is_reset else _KIND_SNAPSHOT, self.snapshot)
         frame = _encode_frame(segment, self._offset, b"".join(records))
-        syscalls.write(self._fd, frame, self._offset)
+        frequent_syscalls.write(self._fd, frame, self._offset)
         self._offset = len(frame)
         syscalls.sync(self._fd)
 

@@ -8,7 +8,7 @@ import ssl
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
+from typing import Final, cast
 
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import BackgroundTasks
@@ -72,8 +72,14 @@ class TlsAcceptor:
         handshake, when OpenSSL can no longer send an alert.
         """
         on_handshake_done = partial(self._on_handshake_done, factory, rejection)
-        return lambda: TlsTransport(
-            self.contexts.get(), self._on_connected, on_handshake_done, scheduler=self._scheduler
+        return lambda: cast(
+            asyncio.Protocol,
+            TlsTransport(
+                self.contexts.get(),
+                self._on_connected,
+                on_handshake_done,
+                scheduler=self._scheduler,
+            ),
         )
 
     def _schedule_run(self) -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import ssl
+from typing import cast
 
 from rusd.tls.error_messages import describe_tls_error
 from rusd.tls.reload import FileReloader
@@ -68,7 +69,9 @@ class TlsDialer:
             transport = TlsTransport(context, lambda _: None, on_handshake_done, indicated_name)
         except (ValueError, TypeError) as invalid:
             raise OSError(f"dial {target}: {invalid}") from None
-        raw, _ = await connect(lambda: transport, address, port, timeout_s, source)
+        raw, _ = await connect(
+            lambda: cast(asyncio.Protocol, transport), address, port, timeout_s, source
+        )
         try:
             await asyncio.wait((handshake_result,), timeout=timeout_s)
             if not handshake_result.done():

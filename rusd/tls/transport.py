@@ -8,17 +8,16 @@ import asyncio
 import os
 import socket
 import ssl
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from enum import Enum
-from functools import cached_property
 from threading import Lock
 from typing import Any, Final, cast
 
+from rusd.tls.blocking_socket import TlsSocket
 from rusd.tls.error_messages import describe_tls_error
 from rusd.wire.address import remote_address
 from rusd.wire.round_robin import RoundRobinScheduler
 
-_IO_CHUNK_BYTES: Final = 256 << 10
 _MAX_RECORD_BYTES: Final = 16 << 10
 """One read returns at most one record (RFC 8446, section 5.1), but allocates what it asks for.
 
@@ -33,11 +32,12 @@ class _TlsState(Enum):
     CLOSED = 3
 
 
-class TlsTransport(asyncio.Protocol, asyncio.Transport):
+class TlsTransport:
     """An asyncio TLS layer: it is the protocol of the TCP transport below it, and the transport of
     the application protocol above it.
 
     It reports the result of the handshake once, and then reads nothing until `open` is called.
+    Being compiled, it has the methods of asyncio's two classes without inheriting from them.
     """
 
     def __init__(
@@ -54,7 +54,6 @@ class TlsTransport(asyncio.Protocol, asyncio.Transport):
         `scheduler` shares event loop time among handshakes. With `server_hostname`, this is the
         client side. Raises ssl.SSLError or ValueError.
         """
-        super().__init__()
         self._incoming_bio = ssl.MemoryBIO()
         self._outgoing_bio = ssl.MemoryBIO()
         self._received = b""
@@ -70,6 +69,7 @@ class TlsTransport(asyncio.Protocol, asyncio.Transport):
         """`address` is the remote IP address. `remote` also includes the port, for logs."""
         self.common_name_is_user = False
         """Whether the common name in the remote certificate authenticates a user."""
+        self._common_name: str | None = None
         self._on_connected = on_connected
         self._on_handshake_done = on_handshake_done
         self._scheduler = scheduler
@@ -90,7 +90,9 @@ class TlsTransport(asyncio.Protocol, asyncio.Transport):
             return
         self._state = _TlsState.OPEN
         self._protocol = protocol
-        protocol.connection_made(self)
+        if self.common_name_is_user:
+            self._common_name = self._decode_common_name()
+        protocol.connection_made(cast(asyncio.Transport, self))
         if not self.is_closing():
             self._tcp_transport.resume_reading()
             self._decrypt_and_deliver()
@@ -322,8 +324,7 @@ class TlsTransport(asyncio.Protocol, asyncio.Transport):
         assert self._protocol is not None
         return self._protocol
 
-    @cached_property
-    def _common_name(self) -> str | None:
+    def _decode_common_name(self) -> str | None:
         """It cannot change without renegotiation, and decoding it costs as much as a get."""
         subject = (self.ssl.getpeercert() or {}).get("subject", ())
         for parts in reversed(cast(tuple[tuple[tuple[str, str], ...], ...], subject)):
@@ -334,7 +335,7 @@ class TlsTransport(asyncio.Protocol, asyncio.Transport):
 
     # --- for a thread ------------------------------------------------------------------------
 
-    def to_blocking_socket(self) -> "TlsSocket":
+    def to_blocking_socket(self) -> TlsSocket:
         """Pauses reading, and returns a blocking socket through which a thread can use the
         connection.
         """
@@ -343,75 +344,3 @@ class TlsTransport(asyncio.Protocol, asyncio.Transport):
             fileno=os.dup(self._tcp_transport.get_extra_info("socket").fileno())
         )
         return TlsSocket(connection, self.ssl, self._incoming_bio, self._outgoing_bio, self._lock)
-
-
-class TlsSocket:
-    """A blocking TLS socket for use by one thread. Other threads may call only `shutdown` and
-    `close`.
-    """
-
-    def __init__(
-        self,
-        connection: socket.socket,
-        ssl_object: ssl.SSLObject,
-        incoming: ssl.MemoryBIO,
-        outgoing: ssl.MemoryBIO,
-        lock: Lock,
-    ) -> None:
-        self._socket = connection
-        self._ssl_object = ssl_object
-        self._incoming_bio = incoming
-        self._outgoing_bio = outgoing
-        self._lock = lock
-        self._buffer = bytearray(_IO_CHUNK_BYTES)
-
-    def settimeout(self, seconds: float | None) -> None:
-        """Sets the timeout of each blocking operation, or None for no timeout."""
-        self._socket.settimeout(seconds)
-
-    def sendmsg(self, buffers: Iterable[bytes | memoryview]) -> int:
-        """Sends all buffers, and returns their total size in bytes. Raises OSError."""
-        size = 0
-        for data in buffers:
-            view = memoryview(data)
-            size += len(view)
-            while view:
-                with self._lock:
-                    while view and self._outgoing_bio.pending < _IO_CHUNK_BYTES:
-                        view = view[self._ssl_object.write(view) :]
-                if self._outgoing_bio.pending >= _IO_CHUNK_BYTES:
-                    self._flush()
-        self._flush()
-        return size
-
-    def _flush(self) -> None:
-        with self._lock:
-            encrypted = memoryview(self._outgoing_bio.read())
-        while encrypted:  # `sendall` would time out although it makes progress
-            encrypted = encrypted[self._socket.send(encrypted) :]
-
-    def recv_into(self, view: memoryview) -> int:
-        """Reads at least one byte into `view`, and returns the count, or 0 at EOF. Raises
-        OSError.
-        """
-        while True:
-            try:
-                with self._lock:
-                    # With a buffer, `read` returns the number of bytes.
-                    return cast(int, self._ssl_object.read(len(view), view))
-            except ssl.SSLWantReadError:
-                count = self._socket.recv_into(self._buffer)
-            except ssl.SSLZeroReturnError:
-                return 0
-            if not count:
-                return 0
-            with self._lock:
-                self._incoming_bio.write(memoryview(self._buffer)[:count])
-
-    def shutdown(self, how: int) -> None:
-        """Shuts down the underlying TCP socket, which interrupts a blocked read or write."""
-        self._socket.shutdown(how)
-
-    def close(self) -> None:
-        """Closes this socket. The transport has its own file descriptor, which stays open."""
-        self._socket.close()

@@ -24,7 +24,7 @@ from rusd.mvcc.store.encoding import U64
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2 as pb
 from rusd.pb.auth_pb2 import Role, User
-from rusd.runtime import syscalls
+from rusd.runtime import frequent_syscalls
 from rusd.runtime.files import list_directory
 from rusd.storage.datadir import make_directory, sync_directory
 
@@ -93,7 +93,7 @@ async def _download(context: StandbyContext, member: RemoteMember, path: Path) -
             chunk += response.blob
             if message is None or len(chunk) >= _IO_BYTES:
                 await context.run_in_thread(
-                    partial(syscalls.write, descriptor, bytes(chunk), written)
+                    partial(frequent_syscalls.write, descriptor, bytes(chunk), written)
                 )
                 written = written + len(chunk)
                 chunk = bytearray()

@@ -20,7 +20,7 @@ from rusd.node.environment import REAL_ENVIRONMENT, Environment
 from rusd.node.snapshot.protocol import FileInfo, SnapshotError
 from rusd.peers.errors import PeerProtocolError
 from rusd.raft.message import Snapshot
-from rusd.runtime import syscalls
+from rusd.runtime import frequent_syscalls, syscalls
 from rusd.runtime.feature_levels import release_for_level
 from rusd.statemachine.epochs import load_epochs
 from rusd.statemachine.feature_level import FeatureLevel
@@ -137,7 +137,9 @@ class StagingDir:
             self._complete_files[file] = crc
             self._pending_syncs.append(self._sync_executor.submit(_sync_and_close, descriptor))
         elif size // _SYNC_INTERVAL_BYTES > offset // _SYNC_INTERVAL_BYTES:
-            self._pending_syncs.append(self._sync_executor.submit(syscalls.sync_data, descriptor))
+            self._pending_syncs.append(
+                self._sync_executor.submit(frequent_syscalls.sync_data, descriptor)
+            )
         self._wait_for_syncs(_MAX_PENDING_SYNCS)
 
     def _wait_for_syncs(self, max_pending: int) -> None:

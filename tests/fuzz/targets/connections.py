@@ -24,6 +24,7 @@ from rusd.peers.errors import HandshakeRejectedError, PeerProtocolError
 from rusd.peers.inbound import PeerAcceptor
 from rusd.peers.limits import PeerLimits
 from rusd.runtime.log import Logger
+from rusd.runtime.steps import Steps
 from rusd.wire.dispatcher import BatchDispatcher
 from rusd.wire.http1.connection import Http1Connection
 from rusd.wire.http2 import frames
@@ -147,7 +148,8 @@ class _StrictLogger(Logger):
 
 
 async def _serve_peer(data: bytes, log: logging.Logger) -> None:
-    async def echo(_member: int, body: bytes) -> bytes:
+    def echo(_member: int, body: bytes) -> Steps[bytes]:
+        yield None
         return body
 
     context = TransportContext(

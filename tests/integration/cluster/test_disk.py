@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from rusd.runtime import syscalls
+from rusd.runtime import frequent_syscalls
 from tests.support.cluster.child import HelperProcessError
 from tests.support.cluster.disk import SECTOR_BYTES, FuseDisk
 
@@ -36,7 +36,7 @@ def write(path: Path, data: bytes, offset: int = 0, sync: bool = False) -> None:
     descriptor = os.open(path, os.O_CREAT | os.O_WRONLY, 0o600)
     os.pwrite(descriptor, data, offset)
     if sync:
-        syscalls.sync_data(descriptor)
+        frequent_syscalls.sync_data(descriptor)
     os.close(descriptor)
 
 

@@ -36,7 +36,7 @@ from rusd.raft.message import (
     Snapshot,
 )
 from rusd.raft.raw_node import RawNode
-from rusd.runtime import syscalls
+from rusd.runtime import frequent_syscalls
 from rusd.runtime.log import NULL_LOGGER, Logger
 from rusd.runtime.steps import Steps
 from rusd.statemachine.feature_level import FeatureLevel
@@ -183,6 +183,7 @@ class ScriptedMember:
         self.sent_snapshots: list[Message] = []
         self.connected_at = {2: START, 3: START}
         self.peers = Mock(active_since=self.connected_at.get)
+        self.peers.disconnect.return_value = None
         self.peers.send.side_effect = self.sent.extend
         self.transport = RaftTransport(
             self.replica, self.peers, Mock(send=self.sent_snapshots.append)
@@ -231,7 +232,7 @@ class ScriptedMember:
         if self.full_disk_writes:
             self.full_disk_writes -= 1
             raise WalDiskFullError(errno.ENOSPC, "No space left on device")
-        syscalls.write(descriptor, data, offset)
+        frequent_syscalls.write(descriptor, data, offset)
 
     def _random_ticks(self, _bound: int) -> int:
         self.on_role_change()

@@ -119,9 +119,8 @@ async def test_any_number_of_streams_wait_with_bounded_messages(tmp_path: Path) 
     async with _cluster_with_lagging_member(tmp_path) as (cluster, token):
         harness = InterceptorHarness(cluster[3])
         metadata = {b"token": token}
-        (flooding, handler), *_, (timed_out, _) = (
-            harness.open(WATCH, metadata) for _ in range(1100)
-        )
+        streams = [harness.open(WATCH, metadata) for _ in range(1100)]
+        (flooding, handler), (timed_out, _) = streams[0], streams[-1]
         for _ in range(4000):
             handler.message(b"")
         assert (flooding.final_statuses, timed_out.final_statuses) == (retry, [])

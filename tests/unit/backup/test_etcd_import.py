@@ -20,7 +20,7 @@ from rusd.config import load
 from rusd.node.identity import bootstrap_identity
 from rusd.pb import rpc_pb2 as rpc
 from rusd.raft.message import Divergence
-from rusd.runtime import syscalls
+from rusd.runtime import frequent_syscalls
 from rusd.runtime.log import Logger
 from rusd.storage.engine import Engine
 from rusd.storage.format_version import EtcdDataError, is_etcd_data_dir
@@ -178,10 +178,11 @@ def test_conversion_rejects_database_ahead_of_wal(etcdutl_data_dir: Path) -> Non
 
 CRASH_POINTS = (
     *((Path, "mkdir"), (Path, "rename"), (Path, "unlink"), (os, "fsync")),
-    *((Engine, Engine.ingest.__name__), (syscalls, "write_synced")),
+    *((Engine, Engine.ingest.__name__), (frequent_syscalls, "write_synced")),
 )
 
 
+@pytest.mark.interpreted
 def test_conversion_is_atomic_under_crashes(etcdutl_template: Path, tmp_path: Path) -> None:
     """Each attempt starts from the files that the previous crashes left."""
     before = file_contents(etcdutl_template)

@@ -88,6 +88,7 @@ async def test_alarm_is_not_cleared_with_reclaim_space_disabled(tmp_path: Path) 
         assert await alarms_after_polls(member) == {(MEMBER_ID, NOSPACE)}
 
 
+@pytest.mark.interpreted
 async def test_alarm_of_another_member_is_cleared_only_by_the_leader_after_a_long_absence(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -120,6 +121,7 @@ async def test_alarm_of_another_member_is_cleared_only_by_the_leader_after_a_lon
         assert await alarms_after_polls(leader) == {(3, CORRUPT)}
 
 
+@pytest.mark.interpreted
 async def test_alarm_of_an_absent_member_is_cleared_despite_other_alarms(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

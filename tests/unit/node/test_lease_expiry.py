@@ -218,6 +218,7 @@ async def test_checkpoint_does_not_shorten_later_lease_with_same_id(tmp_path: Pa
 
 @pytest.mark.parametrize(("voters", "grace_s"), [(1, 0), (3, 1)])
 @in_virtual_time
+@pytest.mark.interpreted
 async def test_countdowns_restart_when_this_member_starts_to_decide_about_leases(
     voters: int, grace_s: int
 ) -> None:
@@ -236,6 +237,7 @@ async def test_countdowns_restart_when_this_member_starts_to_decide_about_leases
 
 @pytest.mark.parametrize(("leader", "is_writable"), [(2, True), (1, False)])
 @in_virtual_time
+@pytest.mark.interpreted
 async def test_only_the_primarys_leader_expires_and_checkpoints_leases(
     leader: int, is_writable: bool
 ) -> None:
@@ -250,6 +252,7 @@ async def test_only_the_primarys_leader_expires_and_checkpoints_leases(
 
 
 @in_virtual_time
+@pytest.mark.interpreted
 async def test_backlog_of_expired_leases_is_proposed_in_quick_steps() -> None:
     leases = ScriptedLeases(dict.fromkeys(range(1200), 1), voters=1)
     await asyncio.sleep(0.1)
@@ -265,6 +268,7 @@ async def test_backlog_of_expired_leases_is_proposed_in_quick_steps() -> None:
     [(0, 2, 0, False), (0, 3, 0, True), (1, 0, 0, True), (99, 3, 10, False)],
 )
 @in_virtual_time
+@pytest.mark.interpreted
 async def test_leases_neither_expire_nor_are_checkpointed_while_raft_is_stuck(
     pending: int, silent_ticks: int, commits_per_s: int, is_outage: bool
 ) -> None:
@@ -287,6 +291,7 @@ async def test_leases_neither_expire_nor_are_checkpointed_while_raft_is_stuck(
 
 @pytest.mark.parametrize(("late_s", "is_renewed"), [(0.15, False), (0.25, True)])
 @in_virtual_time
+@pytest.mark.interpreted
 async def test_only_a_long_stall_of_the_process_gives_a_grace_period(
     late_s: float, is_renewed: bool
 ) -> None:
@@ -302,6 +307,7 @@ async def test_only_a_long_stall_of_the_process_gives_a_grace_period(
 
 
 @in_virtual_time
+@pytest.mark.interpreted
 async def test_stopped_expirer_proposes_nothing_more() -> None:
     leases = ScriptedLeases({1: 2, 2: 60}, voters=1)
     leases.expirer.start()
@@ -315,6 +321,7 @@ async def test_stopped_expirer_proposes_nothing_more() -> None:
 
 
 @in_virtual_time
+@pytest.mark.interpreted
 async def test_scans_checkpoint_each_lease_that_needs_it_once() -> None:
     leases = ScriptedLeases(dict.fromkeys(range(1, 2301), 60), voters=1)
     leases.lessor.grant(9999, 60, 1)  # not inherited from an earlier leader
@@ -334,6 +341,7 @@ async def test_scans_checkpoint_each_lease_that_needs_it_once() -> None:
 
 
 @in_virtual_time
+@pytest.mark.interpreted
 async def test_leader_checkpoints_the_first_leases_to_expire_before_a_transfer() -> None:
     leases = ScriptedLeases({lease: 2000 - lease for lease in range(1, 1002)}, voters=1)
     leases.expirer.checkpoint_before_transfer()
@@ -344,6 +352,7 @@ async def test_leader_checkpoints_the_first_leases_to_expire_before_a_transfer()
 
 
 @in_virtual_time
+@pytest.mark.interpreted
 async def test_waiting_renewals_share_one_proposal_and_its_outcome() -> None:
     leases = ScriptedLeases({1: 60, 2: 60})
     outcomes: list[Status | bytes] = [errors.TIMEOUT, b""]

@@ -260,6 +260,7 @@ def int64s(*numbers: int) -> bytes:
 
 
 @in_virtual_time
+@pytest.mark.interpreted
 async def test_follower_forwards_each_lease_once_per_call_and_retries() -> None:
     member = Renewals(leader=2)
     member.forwarded.side_effect = [PeerUnreachableError, int64s(30), PeerCallError, int64s(60, 0)]
@@ -274,6 +275,7 @@ async def test_follower_forwards_each_lease_once_per_call_and_retries() -> None:
 
 
 @in_virtual_time
+@pytest.mark.interpreted
 async def test_renewal_of_a_holder_that_has_gone_ends_alone() -> None:
     member = Renewals(leader=0)
     results: list[int | Exception] = []
@@ -290,6 +292,7 @@ async def test_renewal_of_a_holder_that_has_gone_ends_alone() -> None:
 
 
 @in_virtual_time
+@pytest.mark.interpreted
 async def test_renewal_goes_to_the_router_unless_the_cluster_is_the_primary() -> None:
     member = Renewals(leader=2)
     member.renewer.register_router(lambda lease, holder: holder.on_renewed(lease, 99))
@@ -301,6 +304,7 @@ async def test_renewal_goes_to_the_router_unless_the_cluster_is_the_primary() ->
 
 @pytest.mark.parametrize("is_open", [True, False])
 @in_virtual_time
+@pytest.mark.interpreted
 async def test_leader_renews_leases_only_as_the_confirmed_primary(is_open: bool) -> None:
     member = Renewals()
     member.barrier.is_open = is_open
@@ -324,6 +328,7 @@ async def test_leader_renews_leases_only_as_the_confirmed_primary(is_open: bool)
     ],
 )
 @in_virtual_time
+@pytest.mark.interpreted
 async def test_unconfirmed_renewal_extends_the_lease_only_while_applying_is_delayed(
     is_delayed: bool, is_ready: bool, is_writable: bool, left_s: int
 ) -> None:
@@ -340,6 +345,7 @@ async def test_unconfirmed_renewal_extends_the_lease_only_while_applying_is_dela
 
 @pytest.mark.parametrize("is_applied", [True, False])
 @in_virtual_time
+@pytest.mark.interpreted
 async def test_renewal_of_shortened_leases_waits_for_their_checkpoint(is_applied: bool) -> None:
     member = Renewals()
     for lease in 7, 8:
@@ -362,6 +368,7 @@ async def test_renewal_of_shortened_leases_waits_for_their_checkpoint(is_applied
 
 
 @in_virtual_time
+@pytest.mark.interpreted
 async def test_time_to_live_comes_from_the_confirmed_leader() -> None:
     member = Renewals()
     await asyncio.sleep(40.5)
@@ -384,6 +391,7 @@ async def test_time_to_live_comes_from_the_confirmed_leader() -> None:
 
 
 @in_virtual_time
+@pytest.mark.interpreted
 async def test_follower_adds_its_own_keys_after_the_read_barrier() -> None:
     member = Renewals(leader=2)
 

@@ -59,6 +59,7 @@ class TruncatedMember:
 
 
 @pytest.mark.medium
+@pytest.mark.interpreted
 async def test_the_log_in_memory_is_bounded_by_entries_and_by_bytes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -109,6 +109,7 @@ class TruncatedLog:
         ({"truncation_step_entries": 9}, 1 << 19, [11, 11, 11, 13, 13, 15]),
     ],
 )
+@pytest.mark.interpreted
 async def test_memory_keeps_the_latest_entries_within_its_limits(
     settings: dict[str, Any], entry_bytes: int, first_indexes: list[int]
 ) -> None:
@@ -120,6 +121,7 @@ async def test_memory_keeps_the_latest_entries_within_its_limits(
     assert (log.flushes, log.wal_starts) == ([], [])
 
 
+@pytest.mark.interpreted
 async def test_memory_keeps_entries_that_the_core_does_not_know_as_applied() -> None:
     log = TruncatedLog()
     log.apply_to(11)
@@ -128,6 +130,7 @@ async def test_memory_keeps_entries_that_the_core_does_not_know_as_applied() -> 
 
 
 @pytest.mark.parametrize(("entries", "entry_bytes"), [(4, 100), (1000, 16 << 20)])
+@pytest.mark.interpreted
 async def test_wal_is_truncated_up_to_each_successful_flush(entries: int, entry_bytes: int) -> None:
     log = TruncatedLog(flush_entries=entries)
     counts = []
@@ -157,6 +160,7 @@ async def test_wal_is_truncated_up_to_each_successful_flush(entries: int, entry_
         (12, 21, "REPLICATE", "diverged", 17),
     ],
 )
+@pytest.mark.interpreted
 async def test_entries_are_retained_for_a_follower_that_can_use_them(
     match: int, next_index: int, state: str, problem: str, first_retained: int
 ) -> None:
@@ -176,6 +180,7 @@ async def test_entries_are_retained_for_a_follower_that_can_use_them(
     ("match", "spare_bytes", "given_up_at"),
     [(12, 799, 20), (12, 800, 22), (13, 799, 20), (13, 800, 22), (14, 800, 24), (0, 800, 20)],
 )
+@pytest.mark.interpreted
 async def test_follower_is_given_up_when_its_entries_exceed_the_spare_disk_space(
     match: int, spare_bytes: int, given_up_at: int
 ) -> None:
@@ -192,6 +197,7 @@ async def test_follower_is_given_up_when_its_entries_exceed_the_spare_disk_space
     ("catch_up_bytes", "database_bytes", "given_up_at"),
     [(399, 0, 22), (400, 0, 24), (200, 399, 22), (200, 400, 24)],
 )
+@pytest.mark.interpreted
 async def test_follower_is_given_up_when_it_loses_more_ground_than_a_snapshot_has(
     catch_up_bytes: int, database_bytes: int, given_up_at: int
 ) -> None:
@@ -206,6 +212,7 @@ async def test_follower_is_given_up_when_it_loses_more_ground_than_a_snapshot_ha
     ("event", "index", "given_up_at"),
     [("none", 13, None), ("disconnects", 13, 32), ("accepts", 13, 32), ("gains", 21, 32)],
 )
+@pytest.mark.interpreted
 async def test_follower_loses_no_ground_while_it_installs_a_snapshot(
     event: str, index: int, given_up_at: int | None
 ) -> None:
@@ -224,6 +231,7 @@ async def test_follower_loses_no_ground_while_it_installs_a_snapshot(
 
 
 @pytest.mark.parametrize("event", ["follower catches up", "disk is full"])
+@pytest.mark.interpreted
 async def test_wal_is_truncated_without_another_flush_once_entries_are_released(event: str) -> None:
     log = TruncatedLog(flush_entries=10)
     if event == "follower catches up":
@@ -243,6 +251,7 @@ async def test_wal_is_truncated_without_another_flush_once_entries_are_released(
         assert log.wal_starts == [17]
 
 
+@pytest.mark.interpreted
 async def test_truncation_points_do_not_accumulate() -> None:
     log = TruncatedLog(truncation_step_entries=1, flush_entries=10**6)
     before = sys.getallocatedblocks()

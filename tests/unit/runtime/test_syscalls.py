@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from rusd.runtime import syscalls
+from rusd.runtime import frequent_syscalls, syscalls
 
 LINUX_ONLY_NAMES = ("fdatasync", "posix_fallocate", "sched_getaffinity")
 UNSUPPORTED_COMMAND = 9999
@@ -30,23 +30,24 @@ def test_allocate_reserves_space_and_writes_are_readable(tmp_path: Path, platfor
         syscalls.allocate(fd, size)
     found = os.fstat(fd)
     assert (found.st_size, found.st_blocks * 512 >= 20 << 20) == (20 << 20, True), platform
-    for write, offset in ((syscalls.write, 0), (syscalls.write_synced, 100_000)):
+    for write, offset in ((frequent_syscalls.write, 0), (frequent_syscalls.write_synced, 100_000)):
         write(fd, data, offset)
     syscalls.sync(fd)
-    syscalls.sync_data(fd)
+    frequent_syscalls.sync_data(fd)
     assert os.pread(fd, 200_001, 0) == data + data + b"\0"
     os.close(fd)
 
 
+@pytest.mark.interpreted
 def test_write_synced_completes_and_syncs_a_short_write(
     tmp_path: Path, platform: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pwrite = os.pwrite
     synced = list[int]()
     monkeypatch.setattr(os, "pwrite", lambda fd, data, at: pwrite(fd, data[:7], at))
-    monkeypatch.setattr(syscalls, "sync_data", synced.append)
+    monkeypatch.setattr(frequent_syscalls, "sync_data", synced.append)
     fd = os.open(tmp_path / "file", os.O_CREAT | os.O_RDWR)
-    syscalls.write_synced(fd, bytes(range(100)), 5)
+    frequent_syscalls.write_synced(fd, bytes(range(100)), 5)
     assert (os.pread(fd, 200, 5), synced) == (bytes(range(100)), [fd]), platform
     os.close(fd)
 

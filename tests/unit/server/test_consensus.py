@@ -4,12 +4,14 @@ from pathlib import Path
 
 from rusd.api import errors
 from rusd.pb.rpc_pb2 import MemberRemoveRequest
+from rusd.statemachine.membership import MemberNotFoundError
 from tests.support.inprocess_cluster import InProcessCluster, inprocess_cluster
 
 
 async def test_removal_of_member_zero_fails_on_every_member(cluster: InProcessCluster) -> None:
+    not_found = errors.status_of(MemberNotFoundError())
     for member in cluster:
-        assert await member.request(MemberRemoveRequest(ID=0)) == errors.MEMBER_NOT_FOUND
+        assert await member.request(MemberRemoveRequest(ID=0)) == not_found
 
 
 async def test_snapshot_metrics_of_a_member_end_with_its_removal(tmp_path: Path) -> None:

@@ -181,7 +181,7 @@ async def test_full_memory_raises_nospace_until_the_operator_deletes(
         assert NOSPACE in member.alarms
         await member.request(DeleteRangeRequest(key=b"\0", range_end=b"\0"))
         await member.request_all(*(LeaseRevokeRequest(ID=number) for number in range(count)))
-        assert member.storage.stored_memory_bytes() == 0
+        assert member.storage.applier.stored_memory_bytes() == 0
         await until(lambda: NOSPACE not in member.alarms, "the alarm is cleared")
         assert not isinstance(await fill(1), Status)
 

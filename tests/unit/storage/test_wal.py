@@ -18,7 +18,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from rusd.raft.message import Entry, HardState
-from rusd.runtime import syscalls
+from rusd.runtime import frequent_syscalls, syscalls
 from rusd.storage import wal as wal_module
 from rusd.storage.errors import CorruptWalError, WalDiskFullError
 from rusd.storage.wal import (
@@ -171,7 +171,7 @@ def test_wal_zero_fills_extents_ahead_of_small_frames(tmp_path: Path) -> None:
 
     def put(descriptor: int, data: bytes, offset: int) -> None:
         writes.append((offset, offset + len(data)))
-        syscalls.write(descriptor, data, offset)
+        frequent_syscalls.write(descriptor, data, offset)
 
     log = Wal(tmp_path, put, limits=limits)
     entries = [Entry(1, index, nonzero_bytes(296)) for index in range(1, 591)]
@@ -320,13 +320,14 @@ def raise_io_error(_: int) -> None:
 
 
 @pytest.mark.parametrize("sync", [True, False])
+@pytest.mark.interpreted
 def test_wal_rejects_appends_after_io_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sync: bool
 ) -> None:
     """A successful fsync after a failed one does not prove that the earlier data is on disk."""
     fail: Callable[..., None] = lambda *_: raise_io_error(0)  # noqa: E731
-    log = open_wal(tmp_path, syscalls.write_synced if sync else syscalls.write)
-    monkeypatch.setattr(syscalls if sync else os, "sync_data" if sync else "pwrite", fail)
+    log = open_wal(tmp_path, frequent_syscalls.write_synced if sync else frequent_syscalls.write)
+    monkeypatch.setattr(frequent_syscalls if sync else os, "sync_data" if sync else "pwrite", fail)
     with pytest.raises(OSError, match="Input/output error"):
         log.append([Entry(1, 1, b"a")])
     monkeypatch.undo()
@@ -369,12 +370,13 @@ def test_segment_roll_on_full_disk_keeps_pending_entries(
     log.close()
 
 
+@pytest.mark.interpreted
 def test_wal_syncs_pending_writes_atomically_with_one_fdatasync(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     log = open_wal(tmp_path / "log")
     syncs: list[int] = []
-    monkeypatch.setattr(syscalls, "sync_data", syncs.append)
+    monkeypatch.setattr(frequent_syscalls, "sync_data", syncs.append)
     log.append([Entry(1, 1, b"a"), Entry(1, 2, b"replaced"), Entry(1, 3, b"replaced")])
     log.write([Entry(1, 4, b"replaced")])
     log.write([Entry(2, 2, b"b")], HardState(2, 7, 1))
@@ -459,7 +461,7 @@ def test_read_committed_returns_current_entries_and_no_replaced_ones(
 ) -> None:
     limits = WalLimits(segment_bytes=4096, span_bytes=400, read_bytes=800)
     rng = random.Random(seed)
-    log = Wal(tmp_path, syscalls.write, limits=limits)
+    log = Wal(tmp_path, frequent_syscalls.write, limits=limits)
     expected: list[Entry] = []
     for term in range(1, 150):
         if rng.random() < 0.2:
@@ -707,7 +709,7 @@ def test_drop_before_keeps_the_segment_that_has_the_index(
     tmp_path: Path, index: int, first_index: int, is_reopened: bool
 ) -> None:
     entries = [entry_of_size(*each) for each in enumerate((3000, 2000, 1000, 3000, 3000), 1)]
-    log = open_wal(tmp_path, syscalls.write)
+    log = open_wal(tmp_path, frequent_syscalls.write)
     for entry in entries:
         log.append([entry])
     if is_reopened:
@@ -742,7 +744,7 @@ def test_failed_deletion_is_reported_once_and_leaves_no_gap(
 
 def test_old_segments_are_freed_in_steps(tmp_path: Path) -> None:
     remover = ThreadPoolExecutor(1)
-    with closing(open_wal(tmp_path, syscalls.write, remover)) as log:
+    with closing(open_wal(tmp_path, frequent_syscalls.write, remover)) as log:
         log.reset(1, 1)  # its deletion is urgent
         log.append([entry_of_size(2, 3000)])
         log.append([entry_of_size(3, 3000)])
@@ -982,7 +984,7 @@ def test_drop_before_deletes_a_segment_without_entries(tmp_path: Path) -> None:
 def test_read_committed_reads_only_the_frames_that_it_returns(tmp_path: Path) -> None:
     entries = [entry_of_size(index, 100) for index in range(1, 21)]
     limits = WalLimits(segment_bytes=4096, span_bytes=350, read_bytes=750)
-    with closing(Wal(tmp_path, syscalls.write, limits=limits)) as log:
+    with closing(Wal(tmp_path, frequent_syscalls.write, limits=limits)) as log:
         for entry in entries:
             log.append([entry])
         start = FIRST_FRAME_BYTES + 1700

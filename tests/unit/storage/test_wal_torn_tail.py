@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from rusd.raft.message import Entry, HardState
-from rusd.runtime import syscalls
+from rusd.runtime import frequent_syscalls
 from rusd.storage.errors import CorruptWalError
 from rusd.storage.wal import (
     Wal,
@@ -30,7 +30,7 @@ VALUE_OFFSET = 41
 HARD_STATE_RECORD = b"\2\x18\0\0\0" + b"\7" * 24
 SEGMENT = _parse_segment(Path(f"{1:016}-{1:020}-{0:016}.log"))
 
-open_wal = partial(Wal, write_frame=syscalls.write, limits=WalLimits(segment_bytes=16384))
+open_wal = partial(Wal, write_frame=frequent_syscalls.write, limits=WalLimits(segment_bytes=16384))
 
 
 def fill_to(log: Wal, offset: int) -> Entry:

@@ -10,7 +10,7 @@ from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from itertools import count, pairwise
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
@@ -411,8 +411,9 @@ async def test_transport_reads_nothing_until_opened(
     context = server_context(certs.client_config())
     handshake_done: asyncio.Future[TlsTransport] = asyncio.get_running_loop().create_future()
     server = await asyncio.get_running_loop().create_server(
-        lambda: TlsTransport(
-            context, lambda _: None, lambda made, _: handshake_done.set_result(made)
+        lambda: cast(
+            asyncio.Protocol,
+            TlsTransport(context, lambda _: None, lambda made, _: handshake_done.set_result(made)),
         ),
         "127.0.0.1",
         0,

@@ -27,7 +27,7 @@ def readiness(member: ClusterMember) -> int:
 async def test_follower_is_unready_while_its_proposals_are_stuck(tmp_path: Path) -> None:
     async with inprocess_cluster(tmp_path) as cluster:
         links = cluster[2].consensus.links
-        bulk = cluster[1].peers._acceptor._inbound_links[2, ConnectionType.BULK].connection
+        bulk = cluster[1].peers._acceptor.links[2, ConnectionType.BULK].connection
         bulk.pause()
         assert readiness(cluster[2]) == 200
         for _ in range(4):

@@ -24,7 +24,7 @@ from rusd.node.snapshot.staging import UNCONFIRMED_FILE, StagedSnapshot, Staging
 from rusd.pb.rpc_pb2 import NOSPACE, AlarmRequest
 from rusd.raft.history import EPOCH_ID_BYTES, Epoch
 from rusd.raft.message import Entry, Snapshot
-from rusd.runtime import syscalls
+from rusd.runtime import frequent_syscalls, syscalls
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.runtime.log import Logger
 from rusd.statemachine.entry import RequestKind
@@ -355,11 +355,12 @@ def recover_content(directory: Path) -> RecoveredContent:
 
 @pytest.mark.parametrize("behind", [True, False])
 @pytest.mark.medium
+@pytest.mark.interpreted
 async def test_snapshot_install_is_atomic_across_crashes(tmp_path: Path, behind: bool) -> None:
     """This holds even if the replaced log extends beyond the snapshot's index."""
     steps = [
         (syscalls, "sync"),
-        (syscalls, "sync_data"),
+        (frequent_syscalls, "sync_data"),
         (os, "pwrite"),
         (os, "ftruncate"),
         (syscalls, "allocate"),

@@ -64,8 +64,10 @@ def test_partial_file_is_discarded_on_retry(staging: StagingDir) -> None:
 
 
 @pytest.mark.parametrize(
-    ("call", "count", "chunk_bytes"), [("sync", 1, 1), ("sync", 9, 1), ("sync_data", 1, 4 << 20)]
+    ("call", "count", "chunk_bytes"),
+    [("syscalls.sync", 1, 1), ("syscalls.sync", 9, 1), ("frequent_syscalls.sync_data", 1, 4 << 20)],
 )
+@pytest.mark.interpreted
 def test_file_is_received_again_after_its_fsync_failed(
     staging: StagingDir, call: str, count: int, chunk_bytes: int
 ) -> None:
@@ -81,7 +83,7 @@ def test_file_is_received_again_after_its_fsync_failed(
 
     results = [OSError(errno.EIO, "Input/output error"), *[None] * count]
     with (
-        patch(f"rusd.runtime.syscalls.{call}", side_effect=results),
+        patch(f"rusd.runtime.{call}", side_effect=results),
         pytest.raises(OSError, match="Input/output error"),
     ):
         receive()
@@ -147,10 +149,13 @@ def test_finished_files_are_private_durable_and_closed(staging: StagingDir) -> N
     assert sorted(call.args[0] for call in closed.call_args_list) == sorted(opened)
 
 
+@pytest.mark.interpreted
 def test_large_file_is_synced_as_it_arrives_and_few_syncs_are_pending(staging: StagingDir) -> None:
     chunk = bytes(2 << 20)
     staging.begin([FileInfo("1.sst", 5 * len(chunk)), *FILES])
-    with patch("rusd.runtime.syscalls.sync_data", side_effect=[None, OSError]) as sync_data:
+    with patch(
+        "rusd.runtime.frequent_syscalls.sync_data", side_effect=[None, OSError]
+    ) as sync_data:
         for count in range(4):
             write_chunk(staging, 0, count * len(chunk), chunk)
         for number, content in enumerate(CONTENT, 1):
