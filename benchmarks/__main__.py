@@ -79,7 +79,7 @@ def _parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
         "--update", action="store_true", help="replace the selected rows in their recorded section"
     )
     parser.add_argument("--seconds", type=float, help="duration of each throughput measurement")
-    parser.add_argument("--rounds", type=int, help="rounds per row (default: 3)")
+    parser.add_argument("--rounds", type=int, help="rounds per row (default: up to 5)")
     parser.add_argument(
         "--directory", type=Path, help="directory for the members' data (default: temp)"
     )
@@ -267,8 +267,6 @@ def main(argv: Sequence[str] | None = None) -> int:
             break
         day = datetime.datetime.now(datetime.UTC).date().isoformat()
         machine = description(directory, None if section == "sizing" else subjects.get("etcd"))
-        if section in ("everyday", "production", "members", "replicas", "standby"):
-            machine.append(("rounds", f"{sizes.rounds}; fewer for the rows that take longest"))
         run = SectionRun(day, machine, BenchmarkResults())
         if arguments.update and (recorded := load_runs(_RESULTS_FILE).get(section)):
             recorded.figures.discard(set(names))
@@ -328,9 +326,11 @@ def _publishable_sections(
 def _selected_sizes(arguments: argparse.Namespace) -> Sizes:
     sizes = SHORT if arguments.short else Sizes()
     if arguments.seconds:
-        sizes = replace(sizes, seconds=arguments.seconds)
+        sizes = replace(sizes, seconds=arguments.seconds, paced_seconds=arguments.seconds)
     if rounds := arguments.rounds:
-        sizes = replace(sizes, rounds=rounds, many_rounds=min(rounds, sizes.many_rounds))
+        sizes = replace(
+            sizes, rounds=rounds, noisy_rounds=rounds, many_rounds=min(rounds, sizes.many_rounds)
+        )
     return sizes
 
 

@@ -13,37 +13,44 @@ from benchmarks.goals import EVERYDAY_LOADS, EverydayLoad
 from benchmarks.load import LoadError
 from benchmarks.machine import threads
 from benchmarks.testbed import BenchmarkTestbed, Workload, WorkloadGroup, no_data
+from rusd.testing.process_cluster import ProcessCluster
 from tests.support.go_programs import build_go_program
+from tests.support.members import Member
 
 
 def _cpu_seconds_by_thread(testbed: BenchmarkTestbed) -> dict[int, float]:
     return {thread: used for each in testbed.members for thread, _, used in threads(each.pid)}
 
 
-def _command(load: EverydayLoad, testbed: BenchmarkTestbed) -> list[str]:
-    leader = testbed.leader()
+def load_command(cluster: ProcessCluster[Member], *flags: str) -> list[str]:
+    """Returns the command that sends a load to members with mutual TLS."""
+    leader = cluster.leader()
     certificates = leader.certificates
     assert certificates is not None
     return [
         str(build_go_program("everyday")),
-        f"-load={load.kind}",
-        f"-rate={load.rate}",
-        f"-duration={testbed.sizes.paced_seconds if load.rate else testbed.sizes.seconds}s",
-        f"-keys={testbed.sizes.keys}",
+        *flags,
         f"-cacert={certificates['ca.crt']}",
         f"-cert={certificates['client.crt']}",
         f"-key={certificates['client.key']}",
         leader.client_url,
-        *(member.client_url for member in testbed.members if member is not leader),
+        *(member.client_url for member in cluster.members if member is not leader),
     ]
 
 
 def _measure(load: EverydayLoad, testbed: BenchmarkTestbed) -> Mapping[str, float]:
+    command = load_command(
+        testbed,
+        f"-load={load.kind}",
+        f"-rate={load.rate}",
+        f"-duration={testbed.sizes.paced_seconds}s",
+        f"-keys={testbed.sizes.keys}",
+    )
     log_file = testbed.generators.directory / "everyday.log"
     with (
         log_file.open("w") as log,
         subprocess.Popen(
-            _command(load, testbed), stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log
+            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log
         ) as process,
     ):
         assert process.stdout is not None
@@ -84,7 +91,7 @@ GROUPS: tuple[WorkloadGroup, ...] = (
         _workloads(is_compaction=False),
         members=3,
         configure=configure_members,
-        rounds=lambda sizes: sizes.many_rounds,
+        rounds=lambda sizes: sizes.noisy_rounds,
     ),
     WorkloadGroup(
         "everyday-compaction",
@@ -92,6 +99,6 @@ GROUPS: tuple[WorkloadGroup, ...] = (
         _workloads(is_compaction=True),
         members=3,
         configure=configure_members,
-        rounds=lambda _: 1,  # of ten compactions
+        rounds=lambda sizes: sizes.noisy_rounds,
     ),
 )

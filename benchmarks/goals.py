@@ -1,7 +1,6 @@
 """The rows of the benchmark table, each with rusd's performance goal."""
 
-import statistics
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final, Literal
 
@@ -16,7 +15,7 @@ class RatioGoal:
     strict: bool = False
 
     def __str__(self) -> str:
-        return f"{'>' if self.strict else '≥'} {self.minimum:.1f}"
+        return f"{'>' if self.strict else '≥'} {self.minimum:.2f}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,14 +34,13 @@ class AbsoluteGoal:
 
 @dataclass(frozen=True, slots=True)
 class BenchmarkRow:
-    """One row of the benchmark table. `combine` reduces the results of all rounds to one."""
+    """One row of the benchmark table."""
 
     name: str
     title: str
     unit: str
     goal: RatioGoal | AbsoluteGoal | None
     better: Better = "more"
-    combine: Callable[[Sequence[float]], float] = statistics.median
 
     def ratio(self, etcd: float, rusd: float) -> float:
         """Returns rusd's advantage over etcd: above 1, rusd is faster or smaller."""
@@ -72,10 +70,9 @@ def _cost_row(
     title: str,
     unit: str,
     goal: RatioGoal | AbsoluteGoal | None = None,
-    combine: Callable[[Sequence[float]], float] = statistics.median,
 ) -> BenchmarkRow:
     """Returns a row for which lower is better, such as latency or memory."""
-    return BenchmarkRow(name, title, unit, goal, "less", combine)
+    return BenchmarkRow(name, title, unit, goal, "less")
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +110,7 @@ _EVERYDAY_TITLES: Final = {
     "keep-alive": "Keep-alives on 200 connections",
     "list": "Lists of five objects",
     "header": "Gets with a unique header",
-    "compaction": "Puts during ten compactions",
+    "compaction": "Puts during two compactions",
 }
 _EVERYDAY_FIGURES: Final = {
     "cpu": ("CPU time", "µs"),
@@ -125,12 +122,12 @@ _EVERYDAY_FIGURES: Final = {
 EVERYDAY_LOADS: Final = (
     *(
         EverydayLoad(kind, rate, {"cpu": cpu_goal, "p50": 1.0, "p99": None})
-        for kind, cpu_goal in (("mix", 1.0), ("get", 1.0), ("update", 1.0), ("event", None))
+        for kind, cpu_goal in (("mix", 1.15), ("get", 1.0), ("update", 1.0), ("event", None))
         for rate in (200, 1000)
     ),
-    EverydayLoad("keep-alive", 300, {"cpu": 0.7, "p50": None, "p99": None}),
+    EverydayLoad("keep-alive", 300, {"cpu": 1.0, "p50": 0.85, "p99": None}),
     EverydayLoad("compaction", 1000, {"max": 1.0}),
-    EverydayLoad("mix", 0, {"cpu": None, "rate": None}),
+    EverydayLoad("mix", 0, {"cpu": 1.8, "rate": None}),
     EverydayLoad("get", 0, {"cpu": 3.5, "rate": None}),
     EverydayLoad("header", 0, {"cpu": 3.0}),
     EverydayLoad("update", 0, {"cpu": None, "rate": None}),
@@ -204,24 +201,19 @@ ONE_MEMBER: tuple[BenchmarkRow, ...] = (
         "Put latency at 1,000 puts/s, 1,000,000 keys, p99",
         "ms",
         AbsoluteGoal(4, "ms"),
-        max,
     ),
-    _cost_row(
-        "worst-quiet", "Maximum put latency at 1,000 puts/s", "ms", AbsoluteGoal(12, "ms"), max
-    ),
+    _cost_row("worst-quiet", "Maximum put latency at 1,000 puts/s", "ms", AbsoluteGoal(12, "ms")),
     _cost_row(
         "worst-compact",
         "Maximum put latency at 1,000 puts/s while 1,000,000 revisions are compacted",
         "ms",
         AbsoluteGoal(20, "ms"),
-        combine=max,
     ),
     _cost_row(
         "worst-defrag",
         "Maximum put latency at 1,000 puts/s during defragmentation",
         "ms",
         AbsoluteGoal(20, "ms"),
-        combine=max,
     ),
 )
 
@@ -249,6 +241,7 @@ THREE_MEMBERS: tuple[BenchmarkRow, ...] = (
         "s",
         AbsoluteGoal(1, "s"),
     ),
+    _cost_row("restart-all", "Time until all are healthy after all three are killed", "s"),
     _cost_row("catch-up", "Catch-up time of a new follower, 1 GB", "s", RatioGoal(1.0)),
     BenchmarkRow(
         "serving",
@@ -389,7 +382,6 @@ STANDBY: tuple[BenchmarkRow, ...] = (
 
 _UNBATCHED: Final = "Nothing is batched, so each message needs its own TLS record and system calls."
 _INTERPRETER: Final = "The interpreter and its modules are in memory from the start."
-_WORST_ROUND: Final = "Unknown. This is the worse of two rounds, and rusd has led in other runs."
 _CONFIRMED: Final = "rusd confirms each batch of renewals with a quorum, and etcd does not."
 _LOW_RATE: Final = "At this rate little is batched, and the code runs with cold CPU caches."
 DEFICIT_CAUSES: Final = {
@@ -414,8 +406,6 @@ DEFICIT_CAUSES: Final = {
     "fleet-watch": _UNBATCHED,
     "10m-disk": "A value below 1 KiB is stored twice, to save a lookup.",
     "10m-snapshot": "etcd sends its file as it is. rusd reads its events twice to convert them.",
-    "p99-quiet": _WORST_ROUND,
-    "worst-quiet": _WORST_ROUND,
     "worst-compact": "Unknown. In 16 rounds, rusd's maximum ranged from 24 to 381 ms.",
 }
 """Why etcd is ahead, by row."""

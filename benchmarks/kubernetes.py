@@ -82,7 +82,7 @@ def _measure_mixed(testbed: BenchmarkTestbed) -> Mapping[str, float]:
     summary, latencies = testbed.generators.mixed(
         *(testbed.port, _request_mix(testbed.sizes.objects), 16, 4, "--guarded", "--events", file),
         *testbed.generators.watch_options(_WATCH, _watch_requests(), _RESOURCES, seen_by),
-        seconds=2 * testbed.sizes.seconds,
+        seconds=testbed.sizes.paced_seconds,
     )
     names = ("mixed-txn", "mixed-get", "mixed-list", "mixed-event")
     p99 = [quantiles(each, n=100)[98] for each in (*latencies, read_durations_ms(file))]

@@ -55,15 +55,17 @@ _README_ROWS: Final = {
     "everyday-get-saturated-rate": "Linearizable gets, saturated",
 }
 """They are all in one section, and so from one run."""
+_README_OTHER_ROWS: Final = {name: _HIGHLIGHTS[name] for name in ("failover", "memory-1m")}
+"""They are in another section, without TLS or the Go client."""
 _NOT_IN_OPERATION: Final = ("ctl-put", "start-empty")
 """The rows that do not measure a serving member."""
-_NOISE_RATIO: Final = 0.9
+_SMALL_DEFICIT_RATIO: Final = 0.9
 
 
 def _deficits(rows: Mapping[str, RecordedRow]) -> dict[str, float]:
     """Returns the ratio of each row in which etcd is ahead, the largest difference first."""
     ratios = sorted((each.ratio, name) for name, each in rows.items() if each.ratio is not None)
-    return {name: ratio for ratio, name in ratios if ratio < 1}
+    return {name: ratio for ratio, name in ratios if ratio < 1 and not rows[name].is_level}
 
 
 def _worst_in_operation(rows: Mapping[str, RecordedRow]) -> str | None:
@@ -89,7 +91,9 @@ def _retitled(rows: Mapping[str, RecordedRow], titles: Mapping[str, str]) -> lis
 
 def _deficit_count(rows: Mapping[str, RecordedRow]) -> str:
     compared = sum(each.ratio is not None for each in rows.values())
-    text = f"etcd is ahead in {len(_deficits(rows))} of the {compared} workloads compared."
+    level = sum(each.is_level for each in rows.values())
+    text = f"etcd is ahead in {len(_deficits(rows))} of the {compared} workloads compared"
+    text += f", and {level} are level."
     if failed := sum(name in each.run.figures.rusd_failures for name, each in rows.items()):
         text += f" **rusd failed {failed} of the workloads.**"
     if worst := _worst_in_operation(rows):
@@ -110,8 +114,8 @@ def _shapes_summary(shapes: ShapesRun) -> str:
 def _deficit_table(rows: Mapping[str, RecordedRow]) -> str:
     lines = []
     for name, ratio in _deficits(rows).items():
-        is_noise = ratio > _NOISE_RATIO
-        default = "The difference is within the noise." if is_noise else "No analysis is recorded."
+        is_small = ratio > _SMALL_DEFICIT_RATIO
+        default = "The difference is below 10 %." if is_small else "No analysis is recorded."
         lines.append((rows[name].row.title, *rows[name].cells(), DEFICIT_CAUSES.get(name, default)))
     return markdown_table((*COMPARISON_HEADINGS, "cause"), lines)
 
@@ -132,7 +136,7 @@ def _machine_table(runs: Iterable[SectionRun]) -> str:
     machines = [dict(run.machine) | run.figures.versions for run in runs]
     lines = [
         (name, " or ".join(sorted({each[name] for each in machines if name in each})))
-        for name in ("processor", "memory", "kernel", "Python", "rusd", "kube-apiserver", "rounds")
+        for name in ("processor", "memory", "kernel", "Python", "rusd", "kube-apiserver")
     ]
     disks = [each["disk"] for each in machines]
     lines.append(("disk, slowest run", min(disks, key=_fsync_rate, default="")))
@@ -185,8 +189,9 @@ def write_documentation(root: Path) -> None:
         name: comparison_table([rows[row.name] for row in table if row.name in rows])
         for name, table in _TABLES.items()
     }
+    readme = [comparison_table(_retitled(rows, x)) for x in (_README_ROWS, _README_OTHER_ROWS)]
     parts |= {
-        "readme": f"{comparison_table(_retitled(rows, _README_ROWS))}\n\n{_deficit_count(rows)}",
+        "readme": "\n\n".join([*readme, _deficit_count(rows)]),
         "deficits": f"{_deficit_count(rows)} {_shapes_summary(shapes)}\n\n{_deficit_table(rows)}",
         "break-even": _break_even_table(runs.get("fleet")),
         "machine": _machine_table(runs.values()),

@@ -4,6 +4,7 @@ import json
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 from benchmarks.goals import (
@@ -87,9 +88,9 @@ class BenchmarkResults:
             shares[subject] = max(share, shares.get(subject, 0.0))
 
     def combined(self, row: BenchmarkRow, subject: str) -> float | None:
-        """Returns the row's result combined over all rounds, or None if it was not measured."""
+        """Returns the median of the row's rounds, or None if it was not measured."""
         values = self.rounds.get(row.name, {}).get(subject)
-        return row.combine(values) if values else None
+        return median(values) if values else None
 
 
 @dataclass(frozen=True, slots=True)

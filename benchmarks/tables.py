@@ -8,7 +8,7 @@ from typing import Final
 from benchmarks.goals import BenchmarkRow
 from benchmarks.results import BenchmarkResults, SectionRun
 
-COMPARISON_HEADINGS: Final = ("workload", "etcd", "rusd", "ratio")
+COMPARISON_HEADINGS: Final = ("workload", "etcd", "rusd", "ratio (range of rounds)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +34,18 @@ class RecordedRow:
         return self.row.ratio(self.etcd, self.rusd)
 
     @property
+    def round_ratios(self) -> list[float]:
+        """The ratio of each pair of alternating rounds, in ascending order."""
+        rounds = self.run.figures.rounds.get(self.row.name, {})
+        return sorted(map(self.row.ratio, rounds.get("etcd", ()), rounds.get("rusd", ())))
+
+    @property
+    def is_level(self) -> bool:
+        """Whether neither server led in every round."""
+        ratios = self.round_ratios
+        return bool(ratios) and ratios[0] <= 1 <= ratios[-1]
+
+    @property
     def origin(self) -> str:
         """A sentence that says when, at which commit and on what this row was measured."""
         if later := self.run.updates.get(self.row.name):
@@ -52,6 +64,8 @@ class RecordedRow:
     def cells(self) -> tuple[str, str, str]:
         """Formats etcd's result, rusd's result and their ratio."""
         ratio = "" if self.ratio is None else f"{self.ratio:.2f}"
+        if len(ratios := self.round_ratios) > 1:
+            ratio += f" ({ratios[0]:.2f} to {ratios[-1]:.2f}){', level' if self.is_level else ''}"
         return self.cell("etcd"), self.cell("rusd"), ratio
 
     def caveats(self) -> list[str]:

@@ -31,6 +31,8 @@ class Sizes:
 
     rounds: int = 3
     many_rounds: int = 2
+    noisy_rounds: int = 5
+    """For everyday loads and tail latencies. A round lasts at least `paced_seconds`."""
     seconds: float = 2.0
     keys: int = 100_000
     some_keys: int = 20_000
@@ -45,8 +47,8 @@ class Sizes:
     watched_puts: Mapping[int, int] = field(
         default_factory=lambda: {1: 60_000, 100: 20_000, 1000: 5_000}
     )
-    paced_puts: int = 5_000
-    paced_seconds: float = 3.0
+    paced_puts: int = 6_000
+    paced_seconds: float = 6.0
     objects: int = 20_000
     nodes: int = 10_000
     heartbeat_seconds: float = 10.0
@@ -57,6 +59,7 @@ class Sizes:
 SHORT = Sizes(
     rounds=1,
     many_rounds=1,
+    noisy_rounds=1,
     seconds=0.5,
     keys=10_000,
     some_keys=2_000,

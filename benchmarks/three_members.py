@@ -148,6 +148,12 @@ def _failover(testbed: BenchmarkTestbed) -> float:
     return statistics.median(_one_failover(testbed) for _ in range(testbed.sizes.failovers))
 
 
+def _restart_all(testbed: BenchmarkTestbed) -> float:
+    for member in testbed.members:
+        member.kill()
+    return testbed.start().start_seconds
+
+
 def _one_failover(testbed: BenchmarkTestbed) -> float:
     leader = testbed.leader()
     request = rpc.PutRequest(key=b"failover")
@@ -189,6 +195,7 @@ GROUPS: tuple[WorkloadGroup, ...] = (
             _ranges("three-range-64", BenchmarkTestbed.leader, 64),
             _ranges("three-range-follower-64", BenchmarkTestbed.follower, 64),
             single_row("failover", _failover),
+            single_row("restart-all", _restart_all, meters_cpu=False),
         ),
         members=3,
     ),

@@ -445,8 +445,9 @@ GROUPS: tuple[WorkloadGroup, ...] = (
             _fan_out_latency(100, 500),
             _fan_out_latency(1000, 50),
         ),
+        rounds=lambda sizes: sizes.noisy_rounds,
     ),
-    WorkloadGroup("mixed", no_data, (mixed,)),
+    WorkloadGroup("mixed", no_data, (mixed,), rounds=lambda sizes: sizes.noisy_rounds),
     WorkloadGroup(
         "lease",
         no_data,
@@ -465,6 +466,6 @@ GROUPS: tuple[WorkloadGroup, ...] = (
             single_row("worst-compact", _overwrite_and_compact),
             single_row("worst-defrag", _max_latency_during_defrag),
         ),
-        rounds=lambda sizes: sizes.many_rounds,
+        rounds=lambda sizes: sizes.noisy_rounds,
     ),
 )

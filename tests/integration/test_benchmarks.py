@@ -152,13 +152,31 @@ def test_readme_shows_the_worst_row_in_operation_once(worst: str, checkout: Path
     shapes_run = ShapesRun.from_costs("2030-01-03", MACHINE, [30_000], costs)
     shapes_run.save(checkout / "docs/request-costs.json")
     readme = _render(checkout, runs, "README.md")
-    (line,) = (each for each in readme.splitlines() if "70.0 s" in each)
+    (line,) = (each for each in readme.splitlines() if "70.0 s" in each and each[0] != "|")
     assert "worst" in line
     assert "etcd is ahead in 2 of" in readme
     assert "<sup>" not in readme, "each section has its own origin, and the table must have one"
     page = (checkout / "docs/benchmarks.md").read_text()
     assert "in 2 of 3 measurements" in page
     assert "2030-01-03 at commit abc, in a **partial run** without 30,000 keys" in page
+
+
+@pytest.mark.parametrize(
+    ("rounds", "cell", "deficits"),
+    [
+        ([1.0, 4.0, 40.0], "0.50 (0.05 to 2.00), level |", 0),
+        ([1.0, 1.0, 4.0], "2.00 (0.50 to 2.00), level |", 0),
+        ([2.5, 4.0, 4.0], "0.50 (0.50 to 0.80) |", 1),
+    ],
+)
+def test_row_is_level_if_its_rounds_disagree_whoever_leads(
+    checkout: Path, rounds: list[float], cell: str, deficits: int
+) -> None:
+    runs = _tied_runs()
+    runs["everyday"].figures.rounds["everyday-mix-200-p50"] = {"etcd": [2.0] * 3, "rusd": rounds}
+    readme = _render(checkout, runs, "README.md")
+    assert cell in readme
+    assert f"etcd is ahead in {deficits} of" in readme
 
 
 def test_readme_labels_rows_from_other_runs_and_from_partial_ones(checkout: Path) -> None:

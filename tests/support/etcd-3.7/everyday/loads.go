@@ -24,7 +24,7 @@ const (
 
 	objectCount    = 2 * callers
 	namespaceCount = objectCount / 5
-	compactions    = 10
+	compactions    = 2
 	putsPerTxn     = 100
 )
 
@@ -196,7 +196,7 @@ func duringCompactions(client *kubernetes.Client, send call) (latencies []time.D
 		revision := overwrite(client)
 		latencies = append(latencies, run(send, func() {
 			must(client.Compact(ctx, revision, clientv3.WithCompactPhysical()))
-			time.Sleep(*duration / 10) // other members finish later
+			time.Sleep(*duration / compactions) // other members finish later
 		})...)
 	}
 	return latencies
