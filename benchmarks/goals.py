@@ -110,7 +110,7 @@ _EVERYDAY_TITLES: Final = {
     "keep-alive": "Keep-alives on 200 connections",
     "list": "Lists of five objects",
     "header": "Gets with a unique header",
-    "compaction": "Puts during two compactions",
+    "compaction": "Puts during compactions",
 }
 _EVERYDAY_FIGURES: Final = {
     "cpu": ("CPU time", "µs"),
@@ -406,6 +406,8 @@ DEFICIT_CAUSES: Final = {
     "fleet-watch": _UNBATCHED,
     "10m-disk": "A value below 1 KiB is stored twice, to save a lookup.",
     "10m-snapshot": "etcd sends its file as it is. rusd reads its events twice to convert them.",
+    "worst-quiet": "Unknown. rusd has led in other runs.",
+    "restart-all": "Each member starts Python and imports its modules.",
     "worst-compact": "Unknown. In 16 rounds, rusd's maximum ranged from 24 to 381 ms.",
 }
 """Why etcd is ahead, by row."""

@@ -169,7 +169,7 @@ def test_readme_shows_the_worst_row_in_operation_once(worst: str, checkout: Path
         ([2.5, 4.0, 4.0], "0.50 (0.50 to 0.80) |", 1),
     ],
 )
-def test_row_is_level_if_its_rounds_disagree_whoever_leads(
+def test_row_is_level_if_its_rounds_disagree_whichever_server_leads(
     checkout: Path, rounds: list[float], cell: str, deficits: int
 ) -> None:
     runs = _tied_runs()

@@ -310,7 +310,7 @@ async def test_call_is_freed_if_abandoned_while_it_waits_for_the_log(
         caller.member.stall_apply()
         await caller.start("root")
         caller.end(disconnects=disconnects)
-        # Only the writes of the Lock and Election services go on.
+        # Only the writes of the Lock and Election services continue.
         await until(lambda: all(b".KV/" in x for x in +caller.server.counts().open), "they end")
         caller.member.resume_apply()
 
