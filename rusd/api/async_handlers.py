@@ -131,6 +131,9 @@ class _CallTask:
         except LocalCallError as error:
             # As in etcd, errors of the local client lose their gRPC code.
             status = Status(Code.UNKNOWN, str(error))
+        except asyncio.CancelledError:
+            # The task would keep the traceback, in which Python 3.14's `asyncio.wait` has the task.
+            status = errors.CANCELED
         finally:
             self._task = None
             self._finish(status)
