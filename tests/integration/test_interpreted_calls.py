@@ -5,6 +5,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
@@ -32,7 +33,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("calls")
     certificates = Certificates.generate(directory / "certificates")
     command = sys.executable, "-P", count_calls.__file__
-    with closing(Cluster(command, directory, certificates=certificates)) as members:
+    # A busy machine would otherwise log each request as slow.
+    flags = "--warning-apply-duration=1h", "--warning-unary-request-duration=1h"
+    with closing(Cluster(command, directory, flags=flags, certificates=certificates)) as members:
         yield members.start()
 
 
@@ -48,15 +51,17 @@ def test_no_interpreted_function_runs_per_request(cluster: Cluster, load: str) -
     command = load_command(cluster, f"-load={load}", f"-rate={RATE}", "-duration=3s")
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
+        signalled_at = []
         for number in signal.SIGUSR1, signal.SIGUSR2:
-            line = process.stdout.readline()
+            assert process.stdout.readline()
+            signalled_at.append(time.monotonic())
             for member in cluster.members:
                 os.kill(member.pid, number)
         counts = Counter[str]()
         for member in cluster.members:
             counts += read_counts(member.directory / "calls.json")
     print(*counts.most_common(30), sep="\n")
-    limit = MAX_CALLS_PER_SECOND * json.loads(line)["seconds"]
+    limit = MAX_CALLS_PER_SECOND * (time.monotonic() - signalled_at[0])
     own = {name: count for name, count in counts.items() if name.startswith("rusd.")}
     own.pop("rusd.api.authenticator:Authenticator.user_of", None)  # only under a backlog
     assert own, "the timers are counted"

@@ -88,7 +88,8 @@ def test_unit_permits_the_documented_archive_and_wal_directories() -> None:
         assert path.startswith("-"), "a missing path would keep the unit from starting"
         writable.append(path[1:])
     pages = (_ROOT / "docs").rglob("*.md")
-    documents = "".join(page.read_text() for page in pages if page.stem != "helm")  # not systemd
+    in_containers = "helm", "compose"
+    documents = "".join(page.read_text() for page in pages if page.stem not in in_containers)
     paths = re.findall(r"(?:file://|--wal-dir[ =])(/[a-z][\w/-]*)", documents)
     assert "/var/lib/rusd-wal" in paths
     assert [path for path in paths if not any(map(Path(path).is_relative_to, writable))] == []
