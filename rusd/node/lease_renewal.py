@@ -172,7 +172,7 @@ class LeaseRenewer:
     def _report(self, lease: int, holder: LeaseHolder, ttl: int | Exception) -> None:
         try:
             holder.on_renewed(lease, ttl)
-        except Exception as bug:  # the rest of the batch goes on
+        except Exception as bug:  # the rest of the batch continues
             self._loop.call_exception_handler({"message": "a renewal failed", "exception": bug})
 
     def _on_leader_change(self) -> None:

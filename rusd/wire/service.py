@@ -177,7 +177,7 @@ serialized request). The service responds at any later time with `client.reply(t
 def fail_on_bug(call: UnaryCall, bug: Exception) -> None:
     """Logs an unexpected exception, and fails the call that caused it with INTERNAL.
 
-    Every loop over a batch catches its exceptions for this, so that the other calls go on.
+    Every loop over a batch catches its exceptions for this, so that the other calls continue.
     """
     client, tag, head, _ = call
     context = {"message": f"handler failed: {head.path.decode()}", "exception": bug}
