@@ -17,7 +17,7 @@ from rusd.statemachine.alarms import (
 )
 from rusd.statemachine.apply import InternalError
 from rusd.statemachine.lessor import LeaseExistsError, LeaseTtlTooLargeError, NoSuchLeaseError
-from rusd.wire.grpc import Code, Status
+from rusd.wire.grpc import INTERNAL_ERROR, Code, Status
 from rusd.wire.refusals import Limit
 
 EMPTY_KEY: Final = Status(Code.INVALID_ARGUMENT, "etcdserver: key is not provided")
@@ -172,7 +172,7 @@ PREFIX_QUOTA_EXCEEDED: Final = Status(
     "rusd: prefix quota exceeded: {}; delete keys there, or raise the limit with `rusd quota set`",
 )
 INVALID_PREFIX_QUOTA: Final = Status(Code.INVALID_ARGUMENT, "rusd: cannot set the prefix quota: {}")
-INTERNAL: Final = Status(Code.INTERNAL, "internal error")
+INTERNAL: Final = INTERNAL_ERROR
 MALFORMED_REQUEST: Final = Status(
     Code.INTERNAL, "grpc: error unmarshalling request: malformed message"
 )
@@ -207,6 +207,7 @@ _STATUS_BY_EXCEPTION: Final[dict[type[Exception], Status]] = {
         "rusd: this cluster cannot be fenced: it is not the primary, or its role has changed",
     ),
     node.OverloadedError: WRITE_QUEUE_FULL,
+    node.CanceledError: CANCELED,
     node.TimedOutError: TIMEOUT,
     node.LeaderLostError: TIMEOUT_DUE_TO_LEADER_FAIL,
     node.ConnectionLostError: TIMEOUT_DUE_TO_CONNECTION_LOST,

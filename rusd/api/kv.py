@@ -170,7 +170,11 @@ class KVService:
 
     def txn(self, calls: list[UnaryCall]) -> None:
         """Validates Txn calls, serves the read-only ones locally, and proposes the others."""
-        handle_each(self._txn, calls)
+        for call in calls:  # as in `put`
+            try:
+                self._txn(call)
+            except Exception as bug:
+                fail_on_bug(call, bug)
         self._proposer.flush()
 
     def _txn(self, call: UnaryCall) -> None:

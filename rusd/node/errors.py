@@ -5,6 +5,10 @@ class OverloadedError(Exception):
     """The request was rejected because the proposal queue is full."""
 
 
+class CanceledError(Exception):
+    """The client no longer awaits the request, so it was not proposed."""
+
+
 class TimedOutError(Exception):
     """The request was not applied in time. It may still be applied later."""
 

@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple
 
 from rusd.auth.store import AuthIdentity, AuthStore
 from rusd.node.errors import (
+    CanceledError,
     ConnectionLostError,
     FeatureNotEnabledError,
     LeaderLostError,
@@ -54,7 +55,7 @@ from rusd.statemachine.entry import (
 )
 from rusd.statemachine.feature_level import FeatureLevel
 from rusd.statemachine.membership import MemberChange, Membership
-from rusd.wire.grpc import Code, Status
+from rusd.wire.grpc import Status
 from rusd.wire.memory_budget import Reservation
 from rusd.wire.service import Responder
 
@@ -656,7 +657,7 @@ class Proposer:
         if self._checked_sequence == self._last_sequence:
             # The queue is stuck, so there is time to scan it.
             for request in self._backlog.remove(_is_abandoned):
-                request.caller.fail(request.tag, _CANCELLED)
+                request.caller.fail(request.tag, self._status_of(CanceledError()))
         self._checked_sequence = self._last_sequence
         self._resize_overflow()
         for change in self._pending.conf_changes.values():
@@ -686,8 +687,6 @@ _REQUEST_INTERVAL_S: Final = 0.0001
 _BURST_CREDIT_S: Final = 0.005
 _TIMER_RESOLUTION_S: Final = 0.001
 """uvloop rounds a shorter delay to none, which would make the proposer spin."""
-
-_CANCELLED: Final = Status(Code.CANCELLED, "etcdserver: request canceled")
 
 _MAX_SLOWDOWN: Final = 1000.0
 

@@ -18,7 +18,7 @@ from typing import Final, Protocol
 from rusd.runtime.memory_plan import plan_memory
 from rusd.runtime.steps import ITERATION_BUDGET_S, LoopShare
 from rusd.wire.call_stats import CallStats
-from rusd.wire.grpc import Code, Status
+from rusd.wire.grpc import INTERNAL_ERROR, Code, Status
 from rusd.wire.latency import LatencyRecorder
 from rusd.wire.memory_budget import (
     MemoryBudget,
@@ -285,7 +285,7 @@ class BatchDispatcher:
         except Exception:
             self._log.exception("handler failed", extra={"path": method.path})
             for connection, stream_id, _, _ in calls:
-                connection.fail(stream_id, Status(Code.INTERNAL, "internal error"))
+                connection.fail(stream_id, INTERNAL_ERROR)
 
     def _run_hooks(
         self, path: str, encoded_path: bytes, arrived: list[UnaryCall], *, requeued: bool

@@ -37,6 +37,10 @@ class Status(NamedTuple):
     """The limit that has caused the error, if etcd has no such limit. It is not sent."""
 
 
+INTERNAL_ERROR: Final = Status(Code.INTERNAL, "internal error")
+"""The status of a call that hit a bug. The details go to the log."""
+
+
 _SECONDS_PER_UNIT: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
 
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple, Protocol, TypeAlias
 
 from rusd.runtime.fair_queue import Flow
-from rusd.wire.grpc import Code, Status
+from rusd.wire.grpc import INTERNAL_ERROR, Status
 
 
 class AuthIdentity(NamedTuple):
@@ -182,7 +182,7 @@ def fail_on_bug(call: UnaryCall, bug: Exception) -> None:
     client, tag, head, _ = call
     context = {"message": f"handler failed: {head.path.decode()}", "exception": bug}
     asyncio.get_running_loop().call_exception_handler(context)
-    client.fail(tag, Status(Code.INTERNAL, "internal error"))
+    client.fail(tag, INTERNAL_ERROR)
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,7 +13,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 from rusd.runtime.steps import TimeSlice
-from rusd.wire.grpc import Code, Status
+from rusd.wire.grpc import INTERNAL_ERROR, Code, Status
 from rusd.wire.http2.backpressure import BackpressureQueue
 from rusd.wire.http2.frames import (
     DATA,
@@ -69,7 +69,6 @@ _TABLE_ENTRY_BYTES: Final = 100
 ID of a recently reset stream.
 """
 _DEADLINE_EXCEEDED: Final = Status(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
-_INTERNAL_ERROR: Final = Status(Code.INTERNAL, "internal error")
 _UNEXPECTED_EOF: Final = Status(Code.INTERNAL, "unexpected EOF")
 _MISSING_MESSAGE: Final = Status(
     Code.INTERNAL, "grpc: a unary call must carry one message, received none"
@@ -369,7 +368,7 @@ class CallTable:
             handler = method.open(stream)
         except Exception:
             self._log_failure(stream)
-            self.abort(stream, _INTERNAL_ERROR)
+            self.abort(stream, INTERNAL_ERROR)
             return
         if stream.closed or stream.final_status is not None:
             stream.remote_closed = end_stream
@@ -578,7 +577,7 @@ class CallTable:
             callback(*arguments)
         except Exception:
             self._log_failure(stream)
-            self.abort(stream, _INTERNAL_ERROR)
+            self.abort(stream, INTERNAL_ERROR)
 
     def _log_failure(self, stream: Stream) -> None:
         path = stream.head.path.decode("latin-1")
