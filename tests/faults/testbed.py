@@ -124,8 +124,9 @@ class Testbed:
         """Kills all members, and keeps their files as the start of every run."""
         self.close()
         self._saved_writes = self._writes
+        sockets = shutil.ignore_patterns("notify")  # files, on a Python without pidfds
         for directory in (self.directory, self.disk.root):
-            shutil.copytree(directory, self._saved / directory.name)
+            shutil.copytree(directory, self._saved / directory.name, ignore=sockets)
 
     def rewind(self, injection: tuple[Call, Fault] | None) -> None:
         """Prepares a run with a fault at a call, or with None one that records the calls."""
