@@ -274,7 +274,7 @@ class AuthService:
         availability = self._availability
         await availability.poll_users()
         revision = None
-        # Guard (False): test_calls_do_not_wait_for_the_snapshot_after_a_change_of_users
+        # Safety: a password that the primary has replaced must not log in here.
         if availability.are_passwords_outdated:  # only on a standby
             revision = await availability.log_in_to_primary(name, password)
         if revision is None:

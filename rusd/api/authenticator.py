@@ -164,7 +164,7 @@ class Authenticator:
         if it is large and has no user. Such a call is rejected, or admitted again later.
         """
         is_large = len(message) > MAX_ANONYMOUS_REQUEST_BYTES and self.store.enabled
-        # Guard: test_large_request_is_sampled_and_audited_only_with_a_user
+        # Safety: an unauthenticated client must not make the member parse a large request.
         return b"" if is_large and not self.user_of(connection, head) else message
 
     def report_denial(
@@ -216,7 +216,7 @@ class Authenticator:
                 caller = AuthenticatedClient(connection, identity, self._repeater(head, identity))
                 last = None if identity is None else connection
                 last_head = head
-                # Guard: test_request_that_the_audit_log_cannot_see_takes_no_effect
+                # Safety: a request that the audit log cannot see must have no effect.
                 if identity is not None or _admit_anonymous(call, errors.USER_EMPTY):
                     admitted.append((caller, stream, head, message))
         return admitted

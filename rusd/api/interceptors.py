@@ -173,7 +173,7 @@ class AdmissionInterceptor:
         """Admits a new stream to its service, or rejects it. A stream that must wait for a leader,
         or for this member to catch up with its auth token, is held and checked again later.
         """
-        # Guard: test_member_with_an_old_copy_of_its_disk_serves_no_clients, test_stream_opened_during_election_waits_for_new_leader
+        # Safety: a diverged member would serve data that the cluster does not have.
         if self._replica.divergence is not None and method.path not in _DIVERGED_MEMBER_METHODS:
             return _reject(stream, errors.DIVERGED)
         if self._requires_auth and self._must_wait_for_auth(method.path):
@@ -380,7 +380,7 @@ class _PendingStream:
         if self._handler is not None:
             self._handler.message(data)
             return
-        # Guard: api/test_interceptors.py
+        # Safety: otherwise a waiting stream could buffer any amount of input.
         self._remaining_buffer_bytes -= 5 + len(data)
         self._messages.append(data)
         if self._remaining_buffer_bytes < 0:

@@ -224,15 +224,14 @@ class Pipeline:
         yield from call.wait_for_stream()
         # After the last wait, at the revision that is read.
         if call.progress is None:
-            # Guard: test_every_rpc_that_waits_is_treated_alike[revoked]
+            # Safety: the user may have lost the permission while the call waited.
             self._authorize(call)
         else:
             self._reauthorize(call)
         response = read.execute(call)
         if not isinstance(response, (bytes, Message)):
             response = yield from response
-            # It may have seen data that was written after its user lost the permission.
-            # Guard: test_search_is_authorized_again_before_it_responds
+            # Safety: it may have seen data that was written after its user lost the permission.
             self._reauthorize(call)
         if isinstance(response, bytes):
             return response
@@ -454,7 +453,7 @@ class Pipeline:
         call.client.stream.send(*parts)
         yield None
         yield from call.wait_for_stream()
-        # Guard: test_paused_range_stream_ends_only_if_its_own_user_is_deleted
+        # Safety: the user may have lost the permission while the stream was paused.
         self._reauthorize(call)
 
     def _reauthorize(self, call: Call[R]) -> None:

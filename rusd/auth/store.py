@@ -121,7 +121,7 @@ class AuthStore:
             if now is None or now.password != user.password:
                 self._invalidated_users.append(name)
         self._roles = {role.name.decode(): role for role in roles}
-        # Guard: auth/test_store.py
+        # Safety: cached permissions must not outlive the users and roles that they came from.
         self._mark_changed()
 
     # Queries.

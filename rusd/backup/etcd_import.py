@@ -56,16 +56,14 @@ def _refuse_earlier_data(data: Path, wal: str) -> None:
     renamed_snap = member / _RENAMED_SNAP_DIR
     # An operator may have emptied `snap.etcd` too. But a conversion writes no log entry.
     frames = read_intact_frames(last_wal_directory(data, wal))
-    # Guard: backup/test_etcd_import.py
+    # Safety: only the remains of an interrupted import may be overwritten.
     is_interrupted = exists(renamed_snap) and not any(entries for entries, _ in frames)
-    # Guard: backup/test_etcd_import.py
     if any(list_directory(renamed_snap)) or (has_rusd_data(data) and not is_interrupted):
         raise OSError(
             f"{member} has both etcd's snap/db and earlier data of rusd; neither was modified. To "
             f"restore a snapshot, move all of {member} away, and run `rusd snapshot restore`. To "
             f"keep rusd's data, move {member / 'snap'} away"
         )
-    # Guard: backup/test_etcd_import.py
     if is_foreign_wal(data, wal):
         raise OSError(
             f"{wal} has the WAL from before the restore; it was not modified. Move it and {member} "

@@ -203,7 +203,7 @@ class _SalvagedDatabase:
         if self._state_reader.has_gap(QUOTA_ROW_PREFIX, QUOTA_ROW_PREFIX + b"\xff"):
             self._report.losses.append("prefix quotas may be missing or obsolete")
         self._repair_leases()
-        # Guard: test_salvage_reports_rows_that_were_lost_with_valid_checksums
+        # Safety: rows can be lost even though every checksum is valid.
         self._check_totals()
 
     def _check_totals(self) -> None:
@@ -223,7 +223,6 @@ class _SalvagedDatabase:
             return "the applied index is lost"
         if self._state_reader.gaps:
             return "their results depend on lost leases or permissions"
-        # Guard: test_salvage_reports_rows_that_were_lost_with_valid_checksums
         if self.keys.may_lack_keys or self._differs_from_totals:
             return "their results may depend on lost keys"
         return ""

@@ -256,7 +256,6 @@ def restore(
                 ):
                     metadata = restore_staged(backup, identity, staged, bump, advance)
                 mismatch = count_mismatch(chain, point, staged.directory)
-                # Guard: archive/test_verify.py
                 if mismatch and not accept_data_loss:
                     raise RestoreError(
                         f"{mismatch}. Choose an earlier point, or pass --accept-data-loss"

@@ -212,7 +212,7 @@ class AttemptRace(Generic[Call]):
         attempts = self._attempts
         pool = self._pool
         method = self._method
-        # Guard (False): test_slow_write_succeeds_after_the_client_has_moved_on
+        # Safety: a second attempt could apply the write twice.
         if attempts and self._is_write:
             return inf
         if any(each.connection is pool.current for each in attempts):
@@ -222,7 +222,7 @@ class AttemptRace(Generic[Call]):
         token = ""
         if method.path != AUTHENTICATE.path:  # some etcd releases reject it with an expired token
             token = await self._transport.token(self._deadline, retry=self._retry)
-        # Guard (False): test_write_is_not_sent_to_a_member_that_froze_while_the_client_was_idle
+        # Safety: a write that is sent to a frozen member has an unknown outcome.
         max_silence = _MAX_SILENCE_BEFORE_WRITE_S if self._is_write else inf
         if (connection := pool.acquire(self._next_attempt_at - max_silence)) is None:
             return inf if self._retry or attempts else self._check_first_dial()
@@ -276,7 +276,7 @@ class AttemptRace(Generic[Call]):
             self._pool.fail_over(attempt.connection, status)
         elif status.details != errors.OVERLOADED or is_write:
             raise final_error(status, is_write=is_write) from None
-        # Guard (False): test_write_whose_response_is_lost_is_unknown_and_not_repeated
+        # Safety: a retry could apply the write twice.
         if is_write and not _was_not_applied(status, method.requires_leader):
             raise final_error(status, is_write=True) from None
         if not self._retry:
@@ -287,7 +287,6 @@ class AttemptRace(Generic[Call]):
 
 def call_metadata(token: str, *, requires_leader: bool) -> Metadata:
     """Returns the gRPC metadata of a call."""
-    # Guard (False): test_write_and_watch_fail_over_from_a_leaderless_member
     leader = REQUIRE_LEADER if requires_leader else ()
     return (("token", token), *leader) if token else leader
 

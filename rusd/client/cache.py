@@ -127,7 +127,6 @@ class RangeFollower:
         revision = pages[0].revision
         with self._write_lock:
             previous = self._state
-            # Guard: test_cache_lists_again_after_compaction
             self._state = _State(items, {}, len(items), revision)
             if items != previous.items or not 0 < previous.revision < revision:
                 self.last_change_revision = revision
@@ -389,7 +388,7 @@ class AsyncCache(CacheReader, AsyncResource):
             self._store._watches.request_progress()
         backoff = Backoff(_PROGRESS_TIMEOUT_S, _MAX_PROGRESS_INTERVAL_S)
         while not await self._wait(
-            # Guard (is_verified -> True): test_rollback_relists_caches_fails_watches_and_loses_locks
+            # Safety: after a rollback, the same revision may stand for other data.
             lambda: follower.is_verified and follower.revision >= revision,
             min(next(backoff), deadline - monotonic()),
         ):

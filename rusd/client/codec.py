@@ -76,7 +76,7 @@ class Codec:
         start = self.namespace + to_bytes(key)
         if end is None:
             return start or b"\0", prefix_end(start)
-        # Guard (False): test_namespace_confines_every_range
+        # Safety: an open range must not reach beyond the namespace.
         if to_bytes(end) == OPEN_RANGE_END:
             return start or b"\0", prefix_end(self.namespace)
         return start or b"\0", self.key(end)

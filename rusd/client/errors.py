@@ -188,7 +188,6 @@ def final_error(status: ClientError, *, is_write: bool) -> ClientError:
     ):
         kind = AuthError
     elif (
-        # Guard (CODES -> True): test_size_limits_distinguish_request_from_response
         code in _REJECTING_CODES
         or details in _REJECTING_TEXTS
         or details.startswith((_REQUEST_TOO_LARGE, _QUOTA_EXCEEDED))

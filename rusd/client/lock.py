@@ -170,7 +170,6 @@ class AsyncLock:
         latest `acquire`. Use it to fence writes.
         """
         key = self._store._codec.key(self.key)
-        # Guard (token -> 0): test_lost_lock_is_reported_and_its_writes_are_fenced
         return Compare(key, "create_revision", "==", self.token, absolute=True)
 
     @property
@@ -318,10 +317,8 @@ class AsyncLock:
                     session.ttl,
                     lambda _: session.check(),
                 )
-                # Guard (False): test_waiter_whose_lease_is_gone_does_not_acquire
                 if [each.create_revision for each in own] != [item.create_revision]:
                     raise SessionLostError("the session is lost: its key was deleted")
-                # Guard (True): test_lock_is_granted_in_order_with_increasing_tokens
                 is_holder = len(ahead) < self._permits
                 if is_holder:
                     self._check_contenders(ahead)
@@ -369,7 +366,6 @@ class AsyncLock:
         if held.is_released:
             return
         if caller is not held.owner:
-            # Guard (False): test_only_the_owner_releases_a_lock_that_was_not_handed_over, test_previous_holder_does_not_release_the_next
             if held.is_block or self._is_contested or caller in self._callers:
                 raise RuntimeError("cannot release a lock that another thread or task holds")
             self._dispossessed.add(held.owner)
@@ -398,7 +394,6 @@ class AsyncLock:
 
     async def __aexit__(self, exc_type: object, *_: object) -> None:
         held = self._require_acquisition()
-        # Guard (False): test_previous_holder_does_not_release_the_next
         if self._released_early:  # another thread or task may have acquired it since
             caller = held.session._transport.runtime.caller()
             if caller in self._released_early:
@@ -406,7 +401,7 @@ class AsyncLock:
                 return
         error = None if held.is_released or self.is_valid else self._lost_error()
         await self._release(held)
-        # Guard (and exc_type is None -> False): test_lost_lock_is_reported_and_its_writes_are_fenced
+        # Safety: the caller must learn that the block ran without the lock.
         if error is not None and exc_type is None:
             raise error
 
@@ -434,7 +429,6 @@ class AsyncSemaphore(AsyncLock):
 
     def _check_contenders(self, holders: RangeResult) -> None:
         for holder in holders:
-            # Guard (False): test_semaphore_admits_its_permits_in_order
             if holder.value != self._value:
                 raise ValueError(
                     f"{holder.key!r} has the value {holder.value!r}, not {self._value!r}: all users"
@@ -453,7 +447,7 @@ class AsyncLeadership(AsyncLock):
         """
         self.check()
         put = Put(self.key, value, lease=self.lease)
-        # Guard (is_owner] -> []): test_deposed_leader_cannot_proclaim
+        # Safety: a deposed leader must not publish a value.
         if not await self._store.txn([self.is_owner], [put], timeout=timeout):
             self._require_acquisition().session._mark_lost("its key was deleted")
             raise self._lost_error()

@@ -190,7 +190,7 @@ class ConnectionPool:
 
     def _close_if_unused(self, connection: MemberConnection) -> None:
         with self._lock:
-            # Guard (open_calls -> False): test_slow_write_succeeds_after_the_client_has_moved_on
+            # Safety: closing it would leave the outcome of its writes unknown.
             if connection.open_calls or connection is self.current:
                 return
             if connection not in self._connections:
@@ -210,7 +210,6 @@ class ConnectionPool:
         return max(current.probed_at, current.checked_at) + current.round_trip_s + timeout
 
     def _needs_replacement(self) -> bool:
-        # Guard (False): test_read_fails_over_from_a_frozen_member
         return monotonic() >= self._replacement_due_at()
 
     async def _monitor(self) -> None:

@@ -44,7 +44,6 @@ class Checkpoint(NamedTuple):
             if error.details == errors.FUTURE_REVISION:
                 return False
             raise
-        # Guard (True): test_rollback_relists_caches_fails_watches_and_loses_locks
         return self.fingerprints in (None, tuple(map(_fingerprint, response.kvs)))
 
 

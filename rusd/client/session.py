@@ -101,7 +101,7 @@ class AsyncSession(AsyncResource):
         return 0.0
 
     def _time_left(self) -> float:
-        # Guard (FRACTION -> 1): test_session_is_lost_before_its_lease_can_expire
+        # Safety: the holder must learn of the loss before the server can expire the lease.
         return self._renewed_at + self._ttl * (1 - SAFETY_MARGIN_TTL_FRACTION) - now()
 
     @property
@@ -145,7 +145,7 @@ class AsyncSession(AsyncResource):
         """Stops the renewals and revokes the lease, which deletes its keys. If the cluster is
         unavailable, the lease is left to expire.
         """
-        # Guard (False): test_child_reconnects_and_leaves_the_objects_of_its_parent_alone
+        # Safety: a forked child must not revoke its parent's lease.
         if self._transport.pool.is_detached:
             return
         self._mark_lost("it was closed")  # before the revocation lets another client in
@@ -249,9 +249,9 @@ class AsyncSession(AsyncResource):
         self._renewal_connection = None
         self._renewal_failure = ""
         with self._lock:
-            # Guard (is_valid -> True): test_late_renewal_does_not_revive_a_lost_session
+            # Safety: a late response must not revive a session that was reported as lost.
             if self.is_valid and sent_at > self._renewed_at:
-                # Guard: test_validity_counts_from_when_the_renewal_was_sent
+                # Safety: the server may have renewed the lease long before its response arrived.
                 self._renewed_at = sent_at
 
     async def _delete_released_keys(self, delay_s: float) -> None:
@@ -260,7 +260,6 @@ class AsyncSession(AsyncResource):
         request = rpc.LeaseTimeToLiveRequest(ID=self._lease, keys=True)
         with suppress(ClientError):  # the next renewal tries again
             for key in (await self._transport.call(methods.TIME_TO_LIVE, request)).keys:
-                # Guard (True): test_shared_session_deletes_a_key_that_a_delayed_request_recreates
                 if key in self._released_keys:
                     await self._transport.call(_REPEATABLE_DELETE, rpc.DeleteRangeRequest(key=key))
 
@@ -301,7 +300,7 @@ class SessionShare(AsyncSession):
         if parent._transport is not self._transport:
             raise ValueError("the session belongs to another client")
         parent.check()
-        # Guard (numbers) -> 0): test_locks_of_one_session_are_independent_and_need_no_threads
+        # Safety: locks that share a session must not share a key.
         self.key = b"%s%x-%x" % (prefix, self._lease, next(parent._key_numbers))
         self.unanswered_writes = 0
         """How many requests that create the key may still be on their way."""

@@ -195,7 +195,7 @@ class Store:
         request = self._codec.range_request(get)
         while True:
             response = await self._transport.call(methods.RANGE, request, timeout)
-            # Guard (pass): test_scan_reads_all_pages_at_one_revision
+            # Safety: pages from different revisions would not be a consistent snapshot.
             request.revision = max(request.revision, 0) or response.header.revision
             yield self._codec.range_result(response, request.revision)
             if not response.more:
@@ -249,7 +249,7 @@ class Store:
             digest = sha256(b"%d %d %d %b" % (index, rounded, period, key)).digest()
             lease = int.from_bytes(digest[:8]) >> 1
             granted = await self._renew_or_grant(lease, seconds, deadline)
-            # Guard (True): test_varying_ttls_share_leases_that_are_never_too_short
+            # Safety: a shorter lease would delete the key early.
             if ttl <= granted <= max(rounded, _DEFAULT_MIN_TTL_S):
                 return lease
         return (await self.grant_lease(ttl, timeout=deadline - monotonic())).id
@@ -325,7 +325,6 @@ class Store:
 
         def change(values: dict[bytes, bytes | None]) -> dict[bytes, Data]:
             value: Data | None = function(values[name])
-            # Guard (False): test_update_keeps_the_key_if_its_function_returns_nothing
             if value is None:
                 raise TypeError(
                     "the function returned None: return the new value, or use update_many to delete"
@@ -368,7 +367,6 @@ class Store:
                 values[key] = None if value is None else to_bytes(value)
                 lease = item.lease if (item := items[key]) else 0
                 writes.append(Delete(key) if value is None else Put(key, value, lease=lease))
-            # Guard (-> []): test_update_repeats_after_a_conflict_and_keeps_the_lease
             unchanged = [
                 Compare(key, "mod_revision", "==", item.mod_revision if item else 0)
                 for key, item in items.items()

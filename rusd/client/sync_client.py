@@ -285,7 +285,7 @@ class _Lock(_BlockingWrapper[LockCore]):
         # (CPython issue 74174). The lock would then be renewed forever.
         core = self._core
         held = self._core._acquisition
-        # Guard (_is_used_by_statement -> True): test_dropped_lock_is_released_only_if_a_with_statement_missed_its_exit
+        # Safety: a lock that was acquired explicitly may still be relied on.
         if self._is_used_by_statement and held and held.is_block and not held.is_released:
             held.session._transport.runtime.spawn(core._release(held), "release")
 

@@ -356,7 +356,6 @@ class Transport:
         if not self.options.user:
             return False
         with self._lock:
-            # Guard (False): test_calls_and_watches_authenticate_again
             if self._token == token:
                 self._token = None
         return True

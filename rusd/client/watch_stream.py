@@ -401,8 +401,8 @@ class WatchMultiplexer:
         if response.canceled:
             self._on_cancelled(subscription, response)
             return [subscription]
-        # 0 means "from now on", which would skip whatever happens before the watch is resumed.
-        # Guard (False): test_watch_without_events_resumes_where_it_started
+        # Safety: 0 means "from now on", which would skip whatever happens before the watch is
+        # resumed.
         if not subscription.request.start_revision:
             subscription.request.start_revision = response.header.revision + 1
             subscription.first_revision = subscription.request.start_revision
@@ -425,13 +425,12 @@ class WatchMultiplexer:
     ) -> None:
         events = response.events
         start = subscription.request.start_revision
-        # A lagging etcd member can send events from before the start revision (etcd issue 20221).
-        # Guard (False): test_lagging_member_does_not_move_a_watch_back
+        # Safety: a lagging etcd member can send events from before the start revision (etcd issue
+        # 20221).
         if events[0].kv.mod_revision < start:
             del events[: sum(each.kv.mod_revision < start for each in events)]
         if events:
-            # Fragmentation is not requested, so a response has all events of its revisions.
-            # Guard (pass): test_watches_fail_over_from_a_frozen_member
+            # Safety: fragmentation is not requested, so a response has all events of its revisions.
             subscription.request.start_revision = events[-1].kv.mod_revision + 1
             if subscription.checkpoint is not None:
                 is_filtered = bool(subscription.request.filters)
@@ -446,7 +445,7 @@ class WatchMultiplexer:
             # In etcd, a watcher's confirmation can overtake an earlier progress response, which
             # says nothing about that watcher. Such a response has no newer revision than it.
             if (
-                # Guard (False): test_progress_from_before_a_watch_does_not_skip_its_events
+                # Safety: a response to an earlier progress request would skip this watch's events.
                 watcher.follows_progress_request
                 and response.header.revision <= watcher.created_at_revision
             ):
@@ -467,7 +466,7 @@ class WatchMultiplexer:
         """Advances a watch's resume revision to just after that of the progress notification
         `progress`, never backwards. Returns whether to deliver the notification to the consumer.
         """
-        # Guard (False): test_lagging_member_does_not_move_a_watch_back
+        # Safety: a lagging member must not make the watch repeat events.
         if progress.header.revision < subscription.request.start_revision:
             return False
         subscription.request.start_revision = progress.header.revision + 1
@@ -483,8 +482,8 @@ class WatchMultiplexer:
             subscription.buffered_bytes -= buffer.pop().size
         buffer.append(_BufferedResponse(response, size))
         subscription.buffered_bytes += size
-        # Blocking the stream instead would stall the client's other watches, and so its locks.
-        # Guard (False): test_slow_consumer_has_a_bounded_buffer_and_delays_no_other
+        # Safety: blocking the stream instead would stall the client's other watches, and so its
+        # locks.
         if subscription.buffered_bytes > MAX_BUFFER_BYTES:
             subscription.is_paused = True
             self._detach_watcher(subscription)
@@ -774,5 +773,4 @@ class WatchMultiplexer:
         except StatusError as status:
             return None if is_transient(status) else False
         version = rpc.StatusResponse.FromString(response).version
-        # Guard (PROGRESS -> True): test_progress_is_not_requested_from_a_release_that_reports_it_early
         return tuple(map(int, re.findall(r"\d+", version)[:3])) >= _MIN_VERSION_WITH_SAFE_PROGRESS

@@ -77,7 +77,7 @@ class PeriodicPolicy:
         return target
 
     def max_compactable_revision(self, now: float, _revision: int) -> int:
-        # Guard: test_exceeded_space_quota_keeps_its_alarm_and_the_retained_history, test_periodic_policy_releases_only_revisions_older_than_its_period
+        # Safety: revisions within the retention period are never compacted.
         older = [revision for at, revision in self._revision_samples if at <= now - self._period_s]
         return older[-1] if older else 0
 
@@ -159,7 +159,7 @@ class AutoCompactor:
         """
         now = self._loop.time()
         keyspace = self._keyspace
-        # Guard (-> keyspace.revision): test_exceeded_space_quota_compacts_no_further_than_the_retention
+        # Even an exceeded quota does not shorten the retention.
         target = self._policy.max_compactable_revision(now, keyspace.revision)
         if target > keyspace.compacted_revision and not self._is_proposal_in_flight:
             self._propose(now, target)

@@ -160,7 +160,6 @@ class CorruptionChecker:
             return False
         if not self._role.has_complete_copy:
             return False  # members may have different parts of the current revision
-        # Guard: maintenance/test_corruption_check.py
         if (UNKNOWN_MEMBER_ID, CORRUPT) in self._alarms.active():
             return False  # a quorum that has formed since may include a copy of the wrong member
         own = await self._local_hash(revision)

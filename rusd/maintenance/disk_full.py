@@ -37,6 +37,6 @@ class DiskFullHandler:
             error=disk_full_error,
             advice="free disk space; the member recovers automatically",
         )
-        # Guard: api/test_full_disk.py
+        # Safety: new writes cannot be logged, and would pile up until they time out.
         self._proposer.reject_requests(DiskFullError)
         self._leadership.review()

@@ -90,7 +90,7 @@ class RevisionTimeIndex:
         offset_s = self._clock_offset_s
         if not before - _MAX_CLOCK_STEP_S <= unix_time - offset_s <= after + _MAX_CLOCK_STEP_S:
             self._clock_offset_s = unix_time - after
-            # Guard: maintenance/test_revision_times.py
+            # Safety: times from before a clock step cannot be compared with later ones.
             self._steady_since = int(unix_time) + 1
             self._written_sample_count = 0
         now = int(after + self._clock_offset_s)
@@ -211,7 +211,7 @@ class RevisionTimeIndex:
         earliest, latest = self._gap_before(index, now)
         if earliest < self._steady_since:
             earliest = 0
-        # Guard: maintenance/test_revision_times.py
+        # Safety: the revision at a time between two distant samples would be a guess.
         if seconds > earliest and latest - earliest > _RESOLUTION_S:
             since = f"after {_format_time(earliest)} and " if earliest else ""
             raise UnknownTimeError(f"{since}before {_format_time(latest)}")

@@ -178,7 +178,7 @@ class Scrubber:
         previous_sector, since = self._unreadable_since
         if sector != previous_sector:
             self._unreadable_since = sector, now
-        # Guard: maintenance/test_scrub.py
+        # Safety: a transient read error must not get the member replaced.
         elif sector and now - since >= _MIN_INTERVAL_S:
             error = CorruptBackendError(f"Corruption: {sector}")
         self.last_error = "" if error is None else str(error)

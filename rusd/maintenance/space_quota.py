@@ -120,7 +120,6 @@ class SpaceQuotaMonitor:
             # space, cannot.
             self._next_check_bytes = 0
             self._last_put_count = self._counters.puts
-        # Guard: statemachine/test_alarms.py
         elif has_grown and memory_bytes > self.max_memory_bytes:
             self._log.warn(
                 "keys and leases exceed their share of the memory; raising the NOSPACE alarm",
@@ -162,7 +161,6 @@ class SpaceQuotaMonitor:
     def excess_bytes(self) -> int:
         """Returns the bytes to free before the NOSPACE alarm can be cleared; 0 without an alarm."""
         return (
-            # Guard: test_quota_recovery_logs_how_much_space_must_be_freed, test_no_space_must_be_freed_for_an_alarm_below_the_quota
             max(0, self.db_size() - int(_CLEAR_ALARM_FRACTION * self.quota_bytes))
             if NOSPACE in self._alarms
             else 0

@@ -170,25 +170,24 @@ class SpaceQuotaRecovery:
         is_space_short = self._quota.excess_bytes() > 0
         if is_space_short or not self._quota.is_memory_short:  # else it cannot help
             self._compact()
-        # Guard: test_exceeded_space_quota_keeps_its_alarm_and_the_retained_history, test_quota_recovery_logs_how_much_space_must_be_freed
+        # Safety: clearing the alarm now would let the database outgrow its quota.
         if is_space_short:
             if self._needs_defrag:
                 self.defragment_if_needed()
-        # Guard: statemachine/test_alarms.py
+        # Safety: clearing the alarm while memory is short would let writes exhaust it.
         elif not self._quota.is_memory_short and (
             self._clear_alarm_proposal is None or self._clear_alarm_proposal.done()
         ):
             self._clear_next_alarm()
 
     def _clear_next_alarm(self) -> None:
-        # Guard: test_alarms_raised_by_an_operator_are_not_cleared, test_alarm_is_cleared_after_a_restart_with_a_larger_quota, test_alarm_of_an_absent_member_is_cleared_despite_other_alarms
+        # Safety: an alarm that an operator has raised is not cleared automatically.
         if self._quota.has_raised_alarm and self._has_own_alarm():
             self._clear_alarm(self._replica.id, "the database is below its quota again")
             return
         for member, alarm in self._alarms.active():
-            # Guard (TIMEOUT_S -> 0): test_alarm_of_another_member_is_cleared_only_by_the_leader_after_a_long_absence
             is_down = self._raft_transport.is_unreachable_for(member, _MEMBER_DOWN_TIMEOUT_S)
-            # Guard: test_alarm_of_another_member_is_cleared_only_by_the_leader_after_a_long_absence, test_alarm_of_an_absent_member_is_cleared_despite_other_alarms
+            # Safety: a running member may still exceed its quota, and clears its own alarm.
             if alarm == NOSPACE and is_down and self._replica.is_ready_leader:
                 self._clear_alarm(member, "that member is down, and the leader is below its quota")
                 return

@@ -66,7 +66,6 @@ class SummaryChecker:
         self._peers = peers
         self._engine = engine
         self._threads = threads
-        # Guard (FILE) -> 0): maintenance/test_summary_check.py
         self._is_copy = exists(engine.path / UNCONFIRMED_FILE)
         self._data_dir = data_dir
         self._log = log
@@ -94,7 +93,6 @@ class SummaryChecker:
         data with the wrong. A voter that has stopped must not keep the others from catching up.
         """
         voters = tuple(self.mismatches)  # a snapshot's thread also calls this
-        # Guard: maintenance/test_summary_check.py
         if voters and self._membership.is_removed:
             return True  # they have disconnected because their data was chosen
         return any(self._peers.active_since(each) is not None for each in voters)
@@ -127,9 +125,9 @@ class SummaryChecker:
         self._record_mismatches(summaries, others)
         learners = {local_id} - voters
         copies = {each for each, found in by_voter.items() if found.is_copy}
-        # Guard: maintenance/test_summary_check.py
+        # Safety: a copy of a corrupt member would outvote the intact one.
         witnesses = {each: found for each, found in summaries.items() if each not in copies}
-        # Guard: maintenance/test_summary_check.py
+        # Safety: only a member that a quorum contradicts stops.
         if local_id in find_corrupt_members(witnesses, len(others) + 1, learners):
             self._stop_member()
         elif voters <= summaries.keys() and not self.mismatches:
@@ -164,7 +162,7 @@ class SummaryChecker:
         except (DecodeError, *UNCONFIRMED_READ_ERRORS) as error:
             raise PeerCallError(str(error) or type(error).__name__) from None
         has_same_history = replica.raw.compare_position(commit) is Relation.CONTAINS
-        # Guard: maintenance/test_summary_check.py
+        # Safety: totals of different histories say nothing about corruption.
         summary = self._summary_at(request.applied_index) if has_same_history else None
         return pb.SummaryResponse(values=summary, is_copy=self._is_copy).SerializeToString()
 
@@ -183,7 +181,7 @@ class SummaryChecker:
     def _stop_member(self) -> None:
         reason = f"a quorum contradicts this member's data: {'; '.join(self.mismatches.values())}"
         try:
-            # Guard: maintenance/test_summary_check.py
+            # Safety: otherwise a restart would serve the corrupt data again.
             mark_corrupt(self._data_dir, reason)
         except OSError as error:
             self._log.warn("failed to record the corruption; a restart will forget it", error=error)

@@ -134,9 +134,8 @@ def may_resume(view: ClusterView) -> bool:
     )
     return (
         bool(view.own_state.position.epoch)
-        # Guard: membership/test_conflicts.py
+        # Safety: a sole voter is its own quorum, which says nothing about the conflict.
         and (len(_voters(view.own_state)) > 1 or is_led)
-        # Guard: membership/test_conflicts.py
         and _has_live_quorum(view)
         and assess_conflict(view) is not ConflictVerdict.STOP
     )
@@ -312,10 +311,9 @@ def _must_yield_to(view: ClusterView, rival: ProbeResult) -> bool:
             and _lists_member_id(own, other.member_id)
             and _is_registered_at(other, rival.urls)
         )
-    # Guard: membership/test_conflicts.py
+    # Safety: a cluster that does not serve must not stop one that does.
     if not other.has_leader:
         return False
-    # Guard: membership/test_conflicts.py
     if theirs == 1:  # it may be an old copy that has elected itself, which proves little
         return ours == 1 and is_same_cluster and not _lists_member_id(own, other.member_id)
     return theirs > ours or view.has_other_members_data or not _has_live_quorum(view)
@@ -363,7 +361,6 @@ def plan_resolution(view: ClusterView) -> ResolutionPlan:
         return ResolutionPlan(
             "this member has not received any data yet: run the command on another member"
         )
-    # Guard: membership/test_conflicts.py
     if own.is_corrupt:
         return ResolutionPlan(
             "this member's data is corrupt, and cannot be copied to the others. Run the command on "
@@ -379,7 +376,6 @@ def plan_resolution(view: ClusterView) -> ResolutionPlan:
         for each in _compatible_peers(view)
         if _has_longer_log(each.state, own) and not each.state.is_corrupt
     ]
-    # Guard: membership/test_conflicts.py
     if force and ahead:
         newest = max(ahead, key=lambda reply: (reply.state.last_term, reply.state.last_index))
         return ResolutionPlan(

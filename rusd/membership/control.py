@@ -74,7 +74,7 @@ def take_request(data_dir: Path, now: float) -> ConflictRequest | None:
     with suppress(OSError, ValueError, KeyError, TypeError):
         stored = _read_and_delete(data_dir / _REQUEST_FILE)
         steps = stored["confirmed_steps"]
-        # Guard: membership/test_conflicts.py
+        # Safety: a command from long ago must not discard data now.
         if abs(now - stored["time"]) <= _MAX_REQUEST_AGE_S:
             return ConflictRequest(stored["time"], None if steps is None else tuple(steps))
     return None

@@ -165,7 +165,6 @@ def _id_in_other_role(local: LocalState, replies: Sequence[ProbeResult]) -> int:
     if local.data_state in (DataDirState.ACTIVE, DataDirState.RESTORED):
         return summary.member_id if summary.own_urls and not summary.is_read_replica else 0
     slots = [reply.listed_local_member for reply in replies if reply.is_running]
-    # Guard: membership/test_decision.py
     return next((slot.ID for slot in slots if slot is not None and not slot.isReadReplica), 0)
 
 
@@ -211,9 +210,8 @@ def _decide_with_intact_data(
         for reply in running
     ]
     if (
-        # Guard (False): membership/test_decision.py
         is_other
-        # Guard: membership/test_decision.py
+        # Safety: one peer of another cluster must not keep a member from its own.
         and all(is_other)
         and not any(each.comparison in _COMPATIBLE_HISTORIES for each in running)
     ):
@@ -237,7 +235,6 @@ _COMPATIBLE_HISTORIES: Final = (HistoryComparison.COVERS, HistoryComparison.BEHI
 def _decide_with_restored_data(
     local: LocalState, config: Config, replies: Sequence[ProbeResult], elapsed_s: float
 ) -> StartupAction:
-    # Guard: membership/test_decision.py
     if not local.summary.peers and (flag := _flag_with_other_members(local, config)):
         return Wait(
             f"{config.data_dir} was restored as a cluster of one, but {flag} names other members, "
@@ -250,7 +247,7 @@ def _decide_with_restored_data(
         )
     same = [reply for reply in replies if reply.comparison is HistoryComparison.COVERS]
     if any(
-        # Guard: membership/test_decision.py
+        # Safety: restored data must not enter a cluster that has already run with this member.
         reply.is_running and not _lists_local_member_as_unstarted(local, reply)
         for reply in same
     ):
@@ -258,7 +255,7 @@ def _decide_with_restored_data(
     if any(reply.state.has_leader for reply in same):
         return Resume()
     others = [reply for reply in replies if reply.phase is not None and reply not in same]
-    # Guard: membership/test_decision.py
+    # Safety: a restored cluster must not start beside members that have other data.
     holders = [reply for reply in others if reply.phase != pb.EMPTY]
     if holders:
         return Wait(
@@ -308,7 +305,7 @@ def _decide_replacement(
     targets = [reply for reply in replies if reply.is_running]
     if local.data_state is DataDirState.SUPERSEDED:
         problem = "an operator has chosen another history"
-        # Guard: membership/test_decision.py
+        # Safety: only a cluster that the operator has chosen may replace this data.
         targets = [reply for reply in targets if reply.supersedes(local.summary.member_id)]
     elif (obstacle := _replacement_obstacle(local, config)) is not None:
         return Refuse(f"{problem}; {obstacle}")
@@ -316,7 +313,7 @@ def _decide_replacement(
         targets = [
             reply
             for reply in targets
-            # Guard: membership/test_decision.py
+            # Safety: local data is given up only for a verified copy that contains it.
             if reply.comparison is HistoryComparison.COVERS and reply.state.is_verified
         ]
     action = _next_rejoin_action(local, config, replies, targets)
@@ -333,19 +330,15 @@ def _decide_replacement(
 
 def _replacement_obstacle(local: LocalState, config: Config) -> str | None:
     summary = local.summary
-    # Guard: membership/test_decision.py
     if not config.auto_rejoin:
         return f"--auto-rejoin is false, so {_CORRUPTION_DOC_HINT}"
-    # Guard: membership/test_decision.py
     if not summary.has_comparable_log:
         return f"its history has no identity (too little is readable), so {_CORRUPTION_DOC_HINT}"
-    # Guard: membership/test_decision.py
     if not summary.peers:
         return (
             "no other member has a copy. If a disk is not mounted, mount it. If only the WAL is "
             f"lost, start once with --force-new-cluster. Otherwise {_CORRUPTION_DOC_HINT}"
         )
-    # Guard: membership/test_decision.py
     if local.previous_quarantine_dir is not None:
         return (
             "data was quarantined here before, so check the disk. Then move "
@@ -375,7 +368,6 @@ def _decide_join(
     listing = next((reply for reply in running if reply.listed_local_member is not None), None)
     if listing is None or _has_rejoin_code(running, pb.NO_SUCH_MEMBER):
         return AddMember(max(running, key=lambda reply: reply.state.has_leader))
-    # Guard: membership/test_decision.py
     if not config.auto_rejoin:
         return _join_as_listed_member(listing)
     return (
@@ -393,7 +385,7 @@ def _decide_without_data(
     running = _own_cluster(config, replies)
     if running:
         return _decide_with_running_peers(local, config, replies, running, elapsed_s)
-    # Guard: membership/test_decision.py
+    # Safety: an empty cluster must not start beside members that have data.
     holders = [reply for reply in replies if reply.phase in (pb.RESTORED, pb.RETIRED)]
     if holders:
         return Wait(
@@ -402,7 +394,6 @@ def _decide_without_data(
             f"restore this member from the same one; {_RECOVERY_DOC_HINT}",
             needs_attention=True,
         )
-    # Guard: membership/test_decision.py
     if local.data_state is DataDirState.QUARANTINED:
         return Wait(
             "this member's data was quarantined, so it will not bootstrap a new cluster, and no "
@@ -410,7 +401,7 @@ def _decide_without_data(
             f"To start a new, empty cluster instead, move {config.data_dir}/quarantine-* away",
             needs_attention=True,
         )
-    # Guard: membership/test_decision.py
+    # Safety: a member that was meant to join must not start a second cluster.
     if not is_new:
         timed_out = any(reply.outcome is ProbeOutcome.TIMED_OUT for reply in replies)
         if timed_out and elapsed_s < _EXISTING_CLUSTER_TIMEOUT_S:
@@ -424,7 +415,7 @@ def _decide_without_data(
         )
     for reply in replies:
         has_same_id = reply.state.cluster_id == bootstrap_identity(config).cluster_id
-        # Guard: membership/test_decision.py
+        # Safety: a member that has lost its disk must not start a second cluster.
         may_be_own = has_same_id or not initial or reply.urls in initial
         if reply.is_running and _has_listed(reply) and may_be_own:
             return Wait(
@@ -434,7 +425,7 @@ def _decide_without_data(
                 "restart this process. To replace that member, start with --join",
                 needs_attention=True,
             )
-    # Guard: test_half_of_the_members_do_not_bootstrap
+    # Safety: only members that are known to be empty count towards a new cluster.
     empty = [reply for reply in replies if reply.phase == pb.EMPTY]
     wait = _wait_for_initial_members(config, initial, replies, empty, elapsed_s, "to start")
     return wait or Bootstrap(bootstrap_identity(config))
@@ -454,7 +445,6 @@ def _own_cluster(config: Config, replies: Sequence[ProbeResult]) -> list[ProbeRe
         for reply in running
         if reply in named
         or (reply.state.cluster_id in cluster_ids and (config.join or _has_listed(reply)))
-        # Guard: membership/test_decision.py
         or (not is_serving and _is_own_contact(config, reply))
     ]
 
@@ -481,7 +471,6 @@ def _is_own_contact(config: Config, reply: ProbeResult) -> bool:
         return True
     # Flags that describe another cluster of several members take precedence.
     return not initial_peers(config) and any(
-        # Guard (True): membership/test_decision.py
         member_id(each.peerURLs, config.initial_cluster_token) == each.ID
         for each in reply.state.members
     )
@@ -493,7 +482,6 @@ def _has_listed(reply: ProbeResult) -> bool:
 
 def _lists_another_name(config: Config, reply: ProbeResult) -> bool:
     slot = reply.listed_local_member
-    # Guard: membership/test_decision.py
     return slot is not None and slot.name not in ("", config.name)
 
 
@@ -513,7 +501,6 @@ def _wait_for_initial_members(
     existing cluster's data.
     """
     silent = [each for each in replies if each.phase is None and each.urls not in initial]
-    # Guard: membership/test_decision.py
     if silent:
         return Wait(
             f"not starting a new cluster: {_format_peer_names(silent)} belongs to an existing "
@@ -527,7 +514,6 @@ def _wait_for_initial_members(
     holders = [
         each for each in replies if each.is_running and _has_listed(each) and each not in ready
     ]
-    # Guard: membership/test_decision.py
     if missing and holders:
         return Wait(
             f"not starting a new cluster: {_format_peer_names(holders)} has the data of a cluster "
@@ -537,14 +523,13 @@ def _wait_for_initial_members(
             needs_attention=True,
         )
     if config.initial_cluster_bootstrap == "quorum":
-        # Guard: membership/test_decision.py
+        # Safety: two halves of the members could each start a cluster.
         has_quorum = 2 * len(missing) < 1 + len(initial)
         return (
             None
             if has_quorum
             else Wait(f"waiting for a quorum of the initial members {awaited_event}")
         )
-    # Guard: membership/test_decision.py
     if missing:
         return Wait(
             f"waiting for every initial member {awaited_event}; missing: {names}. "
@@ -554,7 +539,6 @@ def _wait_for_initial_members(
     # No other machine can reach the default URL, so `rusd` without flags starts at once.
     is_reachable = config.initial_advertise_peer_urls != DEFAULTS.initial_advertise_peer_urls
     window = min(config.election_timeout, _MAX_WAIT_FOR_EXISTING_CLUSTER_S)
-    # Guard: membership/test_decision.py
     if not initial and is_reachable and elapsed_s < window:
         return Wait("waiting one election timeout in case an existing cluster has this member")
     return None
@@ -595,7 +579,6 @@ def _decide_with_running_peers(
     # One of two voters is no quorum, so it cannot confirm a rejoin. But it has all committed data.
     if is_awaited and sum(not each.isReadReplica for each in best.state.members) == 2:
         return _join_as_listed_member(best)
-    # Guard: membership/test_decision.py
     if config.auto_rejoin:
         action = _next_rejoin_action(local, config, replies, running)
         if action is not None:
@@ -609,7 +592,6 @@ def _decide_with_running_peers(
             return _wait_for_replacement()
     # No member will replace this one, so etcd's rules apply.
     mismatch = None if is_new else _initial_cluster_mismatch(config, best)
-    # Guard (False): membership/test_decision.py
     if not slots:
         return Refuse(
             f"{best.display_name} belongs to a cluster that has no member at "
@@ -643,14 +625,13 @@ def _join_to_complete_quorum(
     slot = listing.listed_local_member
     if slot is None or slot.isLearner or not _is_unstarted_configured_member(slot):
         return None
-    # Guard: membership/test_decision.py
+    # Safety: a member that has had data may have voted, and must not vote again.
     if local.data_state is not DataDirState.EMPTY:
         return None
-    # Guard: membership/test_decision.py
+    # Safety: with differing member lists, the slot may have been used.
     if any(each.is_running and each.listed_local_member not in (None, slot) for each in replies):
         return None
     responses = filter(None, (each.rejoin_response for each in replies if each.listed_local_member))
-    # Guard: membership/test_decision.py
     if any(each.code == pb.NO_QUORUM and not each.is_unstarted for each in responses):
         return None  # a learner is no witness, but it too may have seen the member run
     by_urls = {reply.urls: reply for reply in replies if reply.phase is not None}
@@ -660,10 +641,10 @@ def _join_to_complete_quorum(
         for voter in others
         if (urls := sorted_peer_urls(voter.peerURLs)) in by_urls
     ]
-    # Only `member add` creates a slot without a name. An initial member waits for all the others.
-    # Guard: membership/test_decision.py
+    # Safety: only `member add` creates a slot without a name. An initial member waits for all the
+    # others.
     needed = len(others) if slot.name else (len(others) + 1) // 2
-    # Guard: membership/test_decision.py
+    # Safety: without witnesses, this member may have voted before it lost its disk.
     return _join_as_listed_member(listing) if all(witnesses) and len(witnesses) >= needed else None
 
 
@@ -673,7 +654,7 @@ def _is_witness(voter: Member, reply: ProbeResult) -> bool:
     """
     if reply.phase == pb.EMPTY:
         return not voter.clientURLs
-    # Guard: membership/test_decision.py
+    # Safety: a corrupt member may have forgotten that it saw this one run.
     if reply.state.is_corrupt:
         return False
     response = reply.rejoin_response
@@ -691,7 +672,6 @@ def _decide_late_initial_member(
     """
     identity = bootstrap_identity(config)
     if not all(
-        # Guard: membership/test_decision.py
         reply.comparison is HistoryComparison.COVERS
         and reply.listed_local_member is not None
         and (reply.state.cluster_id, reply.listed_local_member.ID)
@@ -701,7 +681,7 @@ def _decide_late_initial_member(
         return None
     ready = [*running, *(reply for reply in replies if reply.phase == pb.EMPTY)]
     initial = initial_peers(config)
-    # Guard: membership/test_decision.py
+    # Safety: an absent member may have seen this one vote before it lost its disk.
     if {reply.urls for reply in ready}.issuperset(initial):
         return Bootstrap(identity)
     if any(each.clientURLs for reply in running for each in reply.state.members):
@@ -728,7 +708,6 @@ def is_auto_added(member: Member) -> bool:
 def _join_as_listed_member(reply: ProbeResult) -> StartupAction:
     slot = reply.listed_local_member
     assert slot is not None
-    # Guard: membership/test_decision.py
     if slot.clientURLs:
         # etcd lets such a member start, and it panics at the first heartbeat.
         return Refuse(f"member {slot.ID:x} has already been bootstrapped")
@@ -745,7 +724,6 @@ def _next_rejoin_action(
     `Rejoin` to ask one of `targets` that was not asked yet. Returns None if all have declined.
     """
     for reply in replies:
-        # Guard: membership/test_decision.py
         if reply.rejoin_response is not None and reply.rejoin_response.code == pb.GRANTED:
             identity = identity_from_member_list(
                 reply.rejoin_response.members, own_peer_urls(local, config)

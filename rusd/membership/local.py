@@ -142,7 +142,7 @@ def restart_request_for(error: Exception, summary: DataSummary | None) -> Restar
     if isinstance(error, RestartError):
         return RestartRequest()
     return (
-        # Guard: membership/test_startup.py
+        # Safety: only corruption justifies replacing the data; any other error leaves it alone.
         RestartRequest(DataDirState.CORRUPT, summary, str(error)) if is_corruption(error) else None
     )
 
@@ -198,7 +198,6 @@ def _check_wal_dir(data_dir: Path, wal: str) -> None:
     is_restored_elsewhere = (
         not is_unused(inner) and not _has_voted_or_logged(inner) and _has_voted_or_logged(Path(wal))
     )
-    # Guard: membership/test_startup.py
     if is_restored_elsewhere or is_foreign_wal(data_dir, wal):
         raise BootstrapError(
             f"the WAL in {wal} belongs to another database than the one in {data_dir}; both were "
@@ -219,12 +218,12 @@ def _classify_data_dir(config: Config) -> tuple[DataDirState, DataSummary | None
     except IncompleteDatabaseError:
         tables = None
     if tables is None:
-        # Guard (False): test_members_with_a_wal_do_not_bootstrap_while_their_data_disk_is_missing
+        # Safety: a member whose data disk is missing must not pass for a new one.
         if _has_voted_or_logged(log):
             problem = f"there is a log in {log}, and no database in {data_dir}"
             return DataDirState.CORRUPT, None, problem
         was_quarantined = quarantine.has_quarantined_data(data_dir)
-        # Guard: membership/test_startup.py
+        # Safety: a member that has quarantined its data must not pass for a new one.
         return DataDirState.QUARANTINED if was_quarantined else DataDirState.EMPTY, None, ""
     position = tables.position
     is_initial = position.index == BOOTSTRAP_SNAPSHOT.index and position.epoch not in (
@@ -274,7 +273,7 @@ def _summarize_corrupt_data(config: Config) -> DataSummary:
     history = History()
     commit = known.index
     for entries, state in read_intact_frames(wal_directory(data_dir, config.wal_dir)):
-        # Guard: membership/test_startup.py
+        # Safety: a replacement must contain everything that this member knew to be committed.
         commit = max(commit, state.commit)
         for entry in entries:
             history.truncate(entry.index - 1)  # a later record replaces entries from its index on

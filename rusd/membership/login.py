@@ -41,7 +41,7 @@ def log_in_to_rusd(connection: "SingleConnection", name: str, password: str) -> 
         with suppress(StatusError):  # etcd needs no login to report an unknown method
             _require_rusd(connection, ())
         raise
-    # Guard: test_scale_fails_on_etcd_and_changes_no_member
+    # Safety: the members of an etcd cluster must not be changed by mistake.
     _require_rusd(connection, token)
     return token
 

@@ -412,7 +412,6 @@ class HistoryMonitor:
         if request is None:
             return
         plan = conflicts.plan_resolution(view)
-        # Guard (False): sim/test_read_replicas.py
         if plan.force_new_cluster and self._config.read_replica:
             plan = conflicts.ResolutionPlan(
                 "this read replica would become the only voter. To allow that, restart it without "
@@ -422,7 +421,7 @@ class HistoryMonitor:
         is_verifying = not plan.obstacle and not scrubber.has_verified(0, MAX_VERIFICATION_AGE_S)
         if is_verifying:
             scrubber.request_urgent_pass()
-        # Guard (steps -> True): test_operator_chooses_the_only_good_copy_over_a_serving_quorum
+        # Safety: only the plan that the operator has confirmed may discard data.
         applies = not (plan.obstacle or is_verifying) and request.confirmed_steps == plan.steps
         must_restart = applies and self._resolutions.decide(plan, view)
         rows = tuple(conflicts.member_histories(view))
@@ -464,7 +463,7 @@ class HistoryMonitor:
         a replacement. Returns whether it has.
         """
         summary = self.data_summary()
-        # Guard (True): test_removed_member_neither_rejoins_nor_bootstraps
+        # Safety: a member that an operator has removed must stay removed.
         has_successor = any(
             sorted_peer_urls(member.peerURLs) == summary.own_urls
             and is_auto_added(member)

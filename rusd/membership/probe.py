@@ -202,17 +202,15 @@ def find_superseding_peer(
         against_peer = [e for e in reported if (e.member_id, sorted_peer_urls(e.peer_urls)) == peer]
         for entry in reply.state.superseded:
             is_elsewhere = registered_urls and set(registered_urls).isdisjoint(entry.peer_urls)
-            # Guard: membership/test_conflicts.py
             if is_elsewhere and reply.comparison is not HistoryComparison.CONFLICTS:
                 continue
             if (
                 entry.member_id == member_id
                 and entry.HasField("position")
-                # Guard: membership/test_conflicts.py
+                # Safety: an earlier decision must not undo a later one.
                 and overrides(entry, own_decisions)
-                # Guard: sim/test_resolutions.py
                 and overrides(entry, against_peer)
-                # Guard: membership/test_conflicts.py
+                # Safety: the decision covers only the history that the operator was shown.
                 and compare(decode_position(entry.position)) is Relation.CONTAINS
             ):
                 return reply, sorted_peer_urls(entry.peer_urls)

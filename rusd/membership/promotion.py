@@ -37,9 +37,9 @@ def next_promotions(
     if ready := [learner for learner in replacing if is_ready(learner)]:
         return [] if returning and len(membership.voters) == len(ready) == 1 else ready[:1]
     vacant = sum(not member.isLearner for member in membership.awaiting_replacement.values())
-    # Guard: membership/test_promotion.py
+    # Safety: an even number of voters raises the quorum, and tolerates no more failures.
     needed = 2 if (len(membership.voters) + len(replacing) + vacant) % 2 else 1
-    # Guard: membership/test_promotion.py
+    # Safety: a voter that lags could cost the quorum.
     joining = [each for each, origin in origins if origin is LearnerOrigin.JOINS and is_ready(each)]
     return joining[:needed] if len(joining) >= needed else []
 
@@ -97,7 +97,7 @@ class LearnerPromoter:
         if not self._replica.is_ready_leader:
             return
         for member, alarm in self._alarms.active():
-            # Guard: test_alarms_raised_by_an_operator_are_not_cleared, test_alarms_of_a_removed_member_are_cleared
+            # Safety: a current member's alarm may still be justified.
             if member in self._membership.removed:
                 self._proposer.clear_alarm(alarm, member)
         if self._promotion_task is None or self._promotion_task.done():

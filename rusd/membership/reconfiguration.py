@@ -210,7 +210,7 @@ class MembershipChanger:
             if self._replica.id != each.ID and self._peers.active_since(each.ID) is None
         }
         for id_, since in self._unreachable_since.items():
-            # Guard: membership/test_rejoin.py
+            # Safety: a learner that is only restarting keeps its slot.
             if now - since >= _DEAD_LEARNER_TIMEOUT_S:
                 await self._propose_change(MemberAction.REMOVE, Member(ID=id_))
                 return
@@ -255,7 +255,7 @@ class MembershipChanger:
         """Adds a learner at `urls` that is to get the role of the former member `lost`."""
         membership = self._membership
         origin = membership.learner_origin(lost) if lost.isLearner else LearnerOrigin.REPLACES
-        # Guard (False): cluster/test_read_replica.py
+        # Safety: the replacement of a read replica must never be promoted.
         if lost.isReadReplica:
             return (await self.add_read_replica(urls))[1]
         id_ = self._unused_member_id(urls) if origin is None else self._generate_id(urls, origin)

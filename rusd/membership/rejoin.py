@@ -88,36 +88,32 @@ class RejoinServer:
 
     async def _rejoin(self, request: pb.RejoinRequest) -> pb.RejoinResponse:
         urls = sorted_peer_urls(request.peer_urls)
-        # Guard (and self._resolutions.invitation(urls) is None -> False): test_cluster_with_auto_rejoin_disabled_replaces_no_member
         if not self._is_enabled and self._resolutions.invitation(urls) is None:
             return pb.RejoinResponse(code=pb.DISABLED, detail="--auto-rejoin is false")
-        # Guard: membership/test_rejoin.py
+        # Safety: an outdated member list must not decide which member is removed.
         if not await self._confirm_quorum():
             return pb.RejoinResponse(
                 code=pb.NO_QUORUM,
                 detail="the member has no quorum",
                 is_unstarted=self._is_unstarted(urls),
             )
-        # Guard: membership/test_rejoin.py
         if request.incarnation not in (b"", self._replica.raw.commit_position().incarnation):
             return pb.RejoinResponse(code=pb.TRY_AGAIN, detail="the member has another history")
         lost = self._member_at(urls)
         invitation = self._resolutions.invitation(urls)
         if invitation is not None and self._resolutions.is_pending:
             return pb.RejoinResponse(code=pb.TRY_AGAIN, detail="the decision is not committed yet")
-        # Guard (and invitation is None -> False): test_removed_member_neither_rejoins_nor_bootstraps
+        # Safety: a member that an operator has removed must stay removed.
         if lost is None and invitation is None:
             return pb.RejoinResponse(code=pb.NO_SUCH_MEMBER, detail="no member has these URLs")
         if lost is not None:
             id_ = lost.ID
-            # Guard: membership/test_rejoin.py
             if id_ == self._replica.id or self._peers.active_since(id_) is not None:
                 detail = f"member {id_:x} is connected, so its data is not lost"
                 return pb.RejoinResponse(code=pb.MEMBER_CONNECTED, detail=detail)
-            # Guard (clientURLs) -> False): test_learner_added_by_an_operator_keeps_its_id_and_is_not_promoted
             if id_ in self._membership.members and not lost.clientURLs:
                 return self._granted_response()  # the slot is unused: an earlier response was lost
-        # Guard: membership/test_rejoin.py
+        # Safety: otherwise any peer could have another member removed.
         if (mismatch := await self._check_token(request.token, urls)) is not None:
             return pb.RejoinResponse(code=pb.TOKEN_MISMATCH, detail=mismatch)
         try:
@@ -126,7 +122,6 @@ class RejoinServer:
             elif invitation is not None and invitation.member.ID and not request.is_read_replica:
                 await self._membership_changer.add_replacement(invitation.member, urls)
             elif request.is_read_replica:
-                # Guard: sim/test_read_replicas.py
                 await self._membership_changer.add_read_replica(urls)
             else:
                 await self._membership_changer.add_joining_learner(urls)
@@ -169,7 +164,7 @@ class RejoinServer:
             and self._replica.divergence is None
             and self._peers.active_since(slot.ID) is None
             and not any(
-                # Guard (False): sim/test_added_members.py
+                # A member that has proposed an entry has run, and may have voted.
                 read_batch_header(entry.data)[0] == slot.ID
                 for entry in self._replica.raw.unapplied_entries()
             )
@@ -192,7 +187,6 @@ class RejoinServer:
             found = await self._bootstrap_rpc(urls, PeerMethod.TOKEN, b"", PROBE_TIMEOUT_S)
         except (PeerCallError, PeerUnreachableError, HandshakeRejectedError, TimeoutError) as error:
             return f"cannot reach the requester at {','.join(urls)}: {str(error) or 'timeout'}"
-        # Guard: test_rejoin_is_rejected_unless_the_requester_listens_at_the_peer_url
         if found != token:
             return f"another process listens at {','.join(urls)}"
         return None

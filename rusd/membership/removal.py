@@ -72,7 +72,7 @@ class RemovalHandler:
         others.discard(membership.local_id)
         if membership.is_removed:
             self._start_removal_task()
-        # Guard (True): sim/test_removed_members.py
+        # Safety: one peer with another history must not stop this member.
         elif len(self._peers_reporting_removal) >= min(2, len(others)):
             self._loop.call_later(2 * self._election_timeout_s, self._exit_if_leaderless)
 

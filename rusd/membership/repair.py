@@ -136,20 +136,17 @@ class CorruptionRepair:
             return "the leader runs with --auto-rejoin=false"
         if not self._replica.is_ready_leader or member not in membership.members:
             return "the leader or the membership has changed"
-        # Guard: membership/test_repair.py
         if not scrubber.has_verified(0, MAX_VERIFICATION_AGE_S):
             scrubber.request_urgent_pass()
             return "the leader's own data is not verified"
         if membership.members[member].isLearner:
             return ""
         if any(
-            # Guard (False): membership/test_repair.py
             membership.learner_origin(each) is LearnerOrigin.REPLACES
             for each in membership.learners
         ):
             return "another member is being replaced"
         others = [voter.ID for voter in membership.voters if member != voter.ID]
-        # Guard: membership/test_repair.py
         if 2 * sum(map(self._membership_changer.is_healthy, others)) <= len(others):
             return "the other voters would have no quorum"
         interval_s = self._environment.replication_limits.health_interval_s

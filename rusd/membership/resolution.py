@@ -56,7 +56,6 @@ def record_restart(data_dir: Path, pending: pb.Resolution) -> None:
     any peer: forcing a new cluster again would remove those that have rejoined. Raises OSError.
     """
     if pending.resume:
-        # Guard (pass): sim/test_resolutions.py
         _write(data_dir, pb.Resolution(id=pending.id, superseded=pending.superseded))
 
 
@@ -148,5 +147,5 @@ def _write(data_dir: Path, pending: pb.Resolution) -> None:
 
 
 def _unexpired(entries: Iterable[pb.Superseded], now: float) -> list[pb.Superseded]:
-    # Guard (True): test_expired_decision_discards_nothing_and_can_be_repeated
+    # Safety: an old decision must not discard what was written since.
     return [entry for entry in entries if abs(now - entry.time) < _RESOLUTION_TTL_S]

@@ -67,7 +67,7 @@ class PodSet:
         before, _, after = self.peer_url.partition(ORDINAL_PLACEHOLDER)
         pattern = re.compile(f"{re.escape(before)}(0|[1-9][0-9]*){re.escape(after)}")
         matches = ((pattern.fullmatch(",".join(each.peerURLs)), each) for each in members)
-        # Guard: test_members_outside_the_statefulset_are_never_removed
+        # Safety: members outside the StatefulSet are never removed.
         return {int(match[1]): member for match, member in matches if match}
 
     def surplus(self, members: Sequence[rpc.Member]) -> list[rpc.Member]:
@@ -124,13 +124,11 @@ def next_scaling_step(
 
     Raises ScalingError if a removal must wait for a member, and ScalingRefusedError.
     """
-    # Guard: test_unsafe_scaling_is_refused
     if voters.count < 1:
         raise ScalingRefusedError("scaling to zero stops the members, and never removes one")
     present = voters.members_by_ordinal(state.members)
     staying = [member for ordinal, member in sorted(present.items()) if ordinal < voters.count]
     missing = [voters.url_of(each) for each in range(voters.count) if each not in present]
-    # Guard: test_unsafe_scaling_is_refused
     if not staying:
         raise ScalingRefusedError(
             f"no member has the peer URL {voters.url_of(0)} or that of another remaining pod; "
@@ -148,16 +146,14 @@ def next_scaling_step(
             return RemoveMember(member)  # it has no vote, and no write depends on its copy
     if not leaving:
         return AddLearner(missing[0]) if missing else None
-    # Guard: test_unsafe_scaling_is_refused
     if missing:
         raise ScalingRefusedError(
             f"{missing[0]} would remain, but is not a member; upgrade with the current number of "
             "replicas first, which adds it"
         )
-    # Guard: test_no_voter_is_removed_while_a_remaining_member_is_unfit
+    # Safety: the remaining voters must be able to form a quorum.
     _check_remaining_voters(state, staying)
     # A failed voter goes first: removing a working one before it could cost the quorum.
-    # Guard (False): test_scale_down_removes_a_failed_member_first
     member = min(leaving, key=lambda each: each.ID in state.serving_ids)
     leader = next((each for each in leaving if state.leader_id == each.ID), None)
     return RemoveMember(member) if leader is None else MoveLeader(leader, staying[0])
@@ -259,8 +255,8 @@ class Scaler:
                 except ScalingError as error:
                     read_errors[member.ID] = str(error)
                 else:
-                    # Another process may listen at the URL, such as the member's replacement.
-                    # Guard (True): test_scale_down_is_refused_if_another_member_responds_for_a_remaining_one
+                    # Safety: another process may listen at the URL, such as the member's
+                    # replacement.
                     if (header.cluster_id, header.member_id) == (cluster_id, member.ID):
                         serving.append(member)
         urls = [url for member in serving for url in member.clientURLs] or self._endpoints
@@ -269,7 +265,6 @@ class Scaler:
             listing.members,
             self._call(urls, methods.STATUS, rpc.StatusRequest()).leader,
             frozenset(member.ID for member in serving),
-            # Guard (False): test_scale_down_is_refused_while_a_remaining_member_has_a_corrupt_alarm
             frozenset(each.memberID for each in alarms if each.alarm == rpc.CORRUPT),
             read_errors,
         )

@@ -451,7 +451,7 @@ class StartupProcedure:
         disk = self._local_state.data_state
         summary = self._local_state.summary
         state = pb.ProcessState(
-            # Guard (RETIRED -> 0): test_corrupt_member_and_an_empty_one_do_not_bootstrap
+            # A member with unusable data must not count as empty in a bootstrap.
             phase=_PHASE_BY_DISK_STATE.get(disk, pb.RETIRED),
             name=self._config.name,
         )

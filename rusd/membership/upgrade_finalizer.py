@@ -108,10 +108,9 @@ class UpgradeFinalizer:
         """Seconds until this member, as the leader, finalizes the upgrade; None if no countdown is
         running.
         """
-        # Guard: test_upgrade_is_not_finalized_automatically_when_disabled_or_before_the_delay
+        # Safety: finalization ends the chance of a rollback, so it must be enabled and due.
         if self._countdown_started_at is None or not self._delay_s:
             return None
-        # Guard: test_upgrade_is_not_finalized_automatically_when_disabled_or_before_the_delay
         return max(0.0, self._countdown_started_at + self._delay_s - self._loop.time())
 
     def _poll_until_finalized(self) -> None:
@@ -123,15 +122,13 @@ class UpgradeFinalizer:
 
     def _update_countdown(self) -> None:
         if (
-            # Guard: test_upgrade_is_not_finalized_while_a_member_is_down
             not self._replica.is_ready_leader
-            # Guard: test_upgrade_is_not_finalized_while_a_member_is_down
+            # Safety: a member that is down or older could not apply the new level's entries.
             or self._common_feature_level() <= self._feature_level.number
         ):
             self._countdown_started_at = None
         elif self._countdown_started_at is None:
             self._countdown_started_at = self._loop.time()
-        # Guard: test_upgrade_is_not_finalized_automatically_when_disabled_or_before_the_delay, test_automatic_finalization_is_retried_but_never_runs_twice_at_once
         elif self.remaining_s == 0 and (self._finalize_task is None or self._finalize_task.done()):
             self._finalize_task = self._loop.create_task(self._try_finalize())
 
@@ -149,11 +146,9 @@ class UpgradeFinalizer:
         unreachable.
         """
         peer_levels = [
-            # Guard (except 0 -> False): test_upgrade_is_not_finalized_while_a_member_is_down
-            self._peers.supported_level(member) or 0
-            for member in self._other_member_ids()
+            self._peers.supported_level(member) or 0 for member in self._other_member_ids()
         ]
-        # Guard: test_upgrade_is_not_finalized_while_a_member_runs_the_previous_version
+        # Safety: the oldest member must be able to apply every entry.
         return min([self.supported_level, *peer_levels])
 
     async def finalize(self) -> int:
@@ -194,9 +189,7 @@ class UpgradeFinalizer:
             )
         except (PeerCallError, PeerUnreachableError, TimeoutError, OSError) as error:
             reason = str(error) or "a member did not respond in time"
-            # Guard: test_level_is_not_raised_unless_every_data_directory_is_marked
             raise FinalizationError(f"not all members are prepared: {reason}") from None
-        # Guard: test_level_is_not_raised_if_a_member_is_added_meanwhile
         if self._other_member_ids() != others:
             raise FinalizationError("the membership changed during finalization; try again")
         proposal = ProposalWaiter()
@@ -212,7 +205,6 @@ class UpgradeFinalizer:
         PeerCallError.
         """
         (level,) = body
-        # Guard: test_upgrade_is_not_finalized_while_a_member_runs_the_previous_version
         if level > self.supported_level:
             raise PeerCallError(f"level {level} needs {release_for_level(level)}")
         try:

@@ -44,7 +44,7 @@ def report_divergence(
         proposer.fail_all(DivergedError)
         reads.fail_all(DivergedError)
         try:
-            # Guard: test_member_with_an_old_copy_of_its_disk_serves_no_clients
+            # Safety: otherwise a restart would serve the diverged data again.
             write_divergence(data_dir, divergence)
         except OSError as error:
             log.warn("failed to record the divergence; a restart will forget it", error=error)

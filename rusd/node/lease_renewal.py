@@ -274,7 +274,8 @@ class LeaseRenewer:
                 except NoSuchLeaseError:
                     renewed[lease] = 0
                     continue
-                # Guard: node/test_lease_renewal.py
+                # Safety: the next leader could otherwise expire the lease before the acknowledged
+                # TTL.
                 if found.is_full_ttl_logged:
                     renewed[lease] = found.ttl
                 else:
@@ -299,9 +300,9 @@ class LeaseRenewer:
         """
         replica = self._replica
         raw = replica.raw
-        # Guard: node/test_lease_renewal.py
+        # Safety: an unapplied entry may revoke the lease.
         is_current = replica.is_ready_leader and replica.applied_index >= raw.commit
-        # Guard: node/test_lease_renewal.py
+        # Safety: a deposed leader must not renew a lease.
         return is_current and raw.is_leader_confirmed_by(member, term)
 
     def _confirm_leadership(self) -> Steps[None]:
@@ -310,8 +311,7 @@ class LeaseRenewer:
         """
         if not self._reads.is_open:
             yield from wait_for(partial(self._reads.wait, ReadScope.LIVENESS))
-        # The previous leader may have confirmed the read, and then logged a revocation.
-        # Guard: node/test_lease_renewal.py
+        # Safety: the previous leader may have confirmed the read, and then logged a revocation.
         if not self._replica.is_ready_leader:
             raise LeaderChangedError
 

@@ -203,7 +203,7 @@ class ReadIndexBatcher:
         """Confirms a round, and all earlier ones: their reads also arrived before it was sent."""
         rounds = self._inflight_reads
         context = int.from_bytes(state.context, "big")
-        # Guard: node/test_linearizable_read.py
+        # Safety: a read index from before the read began would allow a stale read.
         if not rounds or not rounds[0].context <= context <= rounds[-1].context:
             return  # a duplicate, or a response to an earlier process
         while rounds and rounds[0].context <= context:
@@ -238,7 +238,7 @@ class ReadIndexBatcher:
         index = self._replica.applied_index
         if not waiting or waiting[0].index > index:
             return
-        # Guard (index -> True): node/test_linearizable_read.py
+        # Safety: a read before its index is applied could miss an acknowledged write.
         while waiting and waiting[0].index <= index:
             reads = waiting.pop(0).reads
             if reads:  # empty if `_release_keyless` is releasing all of them

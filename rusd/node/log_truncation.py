@@ -131,9 +131,8 @@ class LogTruncator:
         raw = self._replica.raw
         was_retaining = bool(self._least_lag_bytes)
         followers = self._lagging_followers()
-        # Guard (False): test_follower_catches_up_from_the_wal_which_is_then_truncated
         needed = [each.index for each in followers if not each.reason_to_give_up]
-        # Guard: test_follower_catches_up_from_the_wal_which_is_then_truncated
+        # Safety: a follower that is catching up would need another snapshot.
         raw.release(min(needed, default=raw.applied))
         for follower in followers:
             if raw.progress()[follower.member].next < raw.first_retained_index:
@@ -176,7 +175,6 @@ class LogTruncator:
     def _reason_to_give_up(self, lag_bytes: int, lost_ground_bytes: int) -> str:
         """Returns why a follower should get a snapshot instead of retained entries, or ""."""
         free_bytes, required_bytes = self._wal.disk_space()
-        # Guard: test_retained_entries_do_not_fill_the_disk
         if lag_bytes > free_bytes - required_bytes:
             return "they take more than half of the spare disk space"
         if lost_ground_bytes > max(self._limits.catch_up_entry_bytes, self._engine.size()):
@@ -191,14 +189,14 @@ class LogTruncator:
         self._is_flushing = False
         if (error := flush.exception()) is not None:
             self._log.error("failed to flush the keyspace", error=error)
-            # Guard: test_single_member_keeps_few_entries_but_all_unflushed_ones
+            # Safety: after a failed flush, the WAL has the only durable copy of these entries.
             return
         self._flushed_index = index
         self._truncate_wal()
 
     def _truncate_wal(self) -> None:
         """Deletes the WAL segments that neither a restart nor a follower needs."""
-        # Guard (except + 1 -> self._flushed_index): test_truncation_keeps_the_entries_applied_during_a_flush, test_wal_keeps_entries_retained_in_memory
+        # Safety: recovery needs the unflushed entries, and followers the retained ones.
         kept = min(self._flushed_index + 1, self._replica.raw.first_retained_index)
         self._replica.submit_wal_job(
             lambda wal: wal.drop_before(kept),

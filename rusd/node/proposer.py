@@ -606,7 +606,7 @@ class Proposer:
         """
         batches = self._pending.batches
         for number, batch in batches.items():
-            # Guard: node/test_forwarding.py
+            # Safety: the snapshot may include the batch, so a retry could apply it twice.
             batches[number] = batch._replace(term=UNCERTAIN_TERM)
         interrupted = self._pending.end_entry()
         if interrupted is not None:
@@ -621,9 +621,8 @@ class Proposer:
     # Timeouts and leader changes.
 
     def _on_leader_change(self) -> None:
-        # Lease expiries and checkpoints depend on one leader's clock in one term. They must not be
-        # proposed in a later term.
-        # Guard: node/test_lease_renewal.py
+        # Safety: lease expiries and checkpoints depend on one leader's clock in one term. They must
+        # not be proposed in a later term.
         self._remove_queued(_is_leader_only)
         self._loop.call_soon(self.flush)
 

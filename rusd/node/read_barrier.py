@@ -55,7 +55,7 @@ class ReadBarrier:
         replica = self._replica
         return (
             replica.is_only_voter
-            # Guard: node/test_read_barrier.py
+            # Safety: a standby's or a fenced cluster's data may be stale.
             and self._role.is_writable
             and replica.has_applied_shared_entries()
         )

@@ -76,12 +76,12 @@ def recover(
     state = engine.tables.state
     lessor.load(scan_prefix(state, ROW_PREFIX))
     keyspace = Keyspace(engine.tables, lessor, now=now, limits=keyspace_limits)
-    # Guard: node/test_recovery.py
+    # Safety: rows can be lost even though every checksum is valid.
     keyspace.verify_totals()
     membership = Membership.load(state)
     if membership is None:
         membership = _initialize_member(engine, wal, keyspace, identity, level)
-    # Guard: test_recovery_reports_a_lost_state_row_as_corruption
+    # Safety: a lost row must not pass for state that never existed.
     _check_state_rows(keyspace, membership)
     wal.finish_interrupted_reset(keyspace.consistent_index.log_index)
     if _reset_lagging_wal(wal, keyspace):
@@ -96,8 +96,8 @@ def recover(
             raise
         log.warn("continuing without the WAL; the latest writes may be lost", error=error)
         _discard_wal(wal, keyspace, engine)
-    # If their entry is lost, they would join the next revision. If not, it stages them again.
-    # Guard: node/test_recovery.py
+    # Safety: if their entry is lost, they would join the next revision. If not, it stages them
+    # again.
     keyspace.discard_staged_deletes()
     _restore_applied_term(wal, keyspace.consistent_index.term)
     applier = Applier(keyspace, lessor, membership, InternalErrorReporter(log, now).report)
@@ -175,7 +175,7 @@ def _restore_applied_term(wal: Wal, applied_term: int) -> None:
     Otherwise the member would follow leaders, and `--force-new-cluster` would append entries, of a
     term below its log's. It has sent no vote in that term, because votes wait for the fsync.
     """
-    # Guard: node/test_recovery.py
+    # Safety: a member must not vote in a term before that of an entry that it has applied.
     if wal.hard_state.term < applied_term:
         wal.append((), HardState(applied_term, NO_MEMBER, wal.hard_state.commit))
 
@@ -220,8 +220,8 @@ def _load_raft_state(wal: Wal, applier: Applier, limits: ReplicationLimits) -> I
     # An entry that is even partly applied was committed, although the stored commit index may be
     # older.
     following = next(wal.entries(index), None) if requests else None
-    # If an earlier crash lost that entry, a deposed leader's first entry may be in its place.
-    # Guard: node/test_recovery.py
+    # Safety: if an earlier crash lost that entry, a deposed leader's first entry may be in its
+    # place.
     is_partly_applied = following is not None and following.kind != EntryKind.EPOCH
     commit = max(state.commit, index + (1 if is_partly_applied else 0))
     return InitialState(

@@ -566,7 +566,7 @@ class Replica:
             # crash in between leaves the old log, whose last entries may never have been committed.
             if hard_state is not None:
                 wal.sync()  # an earlier job may have raised the commit index
-                # Guard (_replace()): test_member_survives_the_faults_of_past_bugs[commit-before-snapshot]
+                # Safety: after a crash, the commit index must not point beyond the log.
                 wal.write((), hard_state._replace(commit=wal.hard_state.commit))
             staged.install(wal)
             wal.write(entries, hard_state)
@@ -695,7 +695,7 @@ class Replica:
         current = [] if self._large_entry is None else [self._large_entry]
         for entry in islice(chain(current, self._entries_to_apply), count):
             if entry.index > self._key_writes_index:
-                # Guard: node/test_write_backlog.py
+                # Safety: any other entry could revoke a lease or raise an alarm.
                 if entry.kind != EntryKind.NORMAL or not writes_only_keys(entry.data):
                     return False
                 self._key_writes_index = entry.index
@@ -738,7 +738,7 @@ class Replica:
         """
         raw = self.raw
         shared = raw.commit if raw.conf_state.learners else self._commit_at_conf_change
-        # Guard (True): test_sole_voter_reads_what_a_read_replica_acknowledged_first
+        # Safety: another member may already have acknowledged these entries to a client.
         return self.applied_index >= shared
 
     def _update_is_only_voter(self) -> None:

@@ -42,7 +42,7 @@ def _cost_s(request: EntryRequest) -> float:
 
 
 def _flow(request: EntryRequest) -> Flow:
-    # Guard: node/test_write_backlog.py
+    # Safety: a flood of client writes must not delay the member's own requests.
     if request.kind == RequestKind.LEASE_CHECKPOINT or request.caller.identity is MEMBER_IDENTITY:
         return _MEMBER_FLOW
     return flow_of(request.caller)

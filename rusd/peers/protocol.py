@@ -546,7 +546,6 @@ def check_history(history: CommittedHistory | None, other: Position) -> None:
     Only the member with the longer log can detect a divergence, so both sides of a connection call
     this.
     """
-    # Guard (and history.compare_position(other) is Relation.CONFLICTS -> False): sim/test_safety.py
     if history is not None and history.compare_position(other) is Relation.CONFLICTS:
         text = "the members have conflicting histories: run `rusd conflict show`"
         raise HandshakeRejectedError(RejectReason.HISTORY_CONFLICT, text)

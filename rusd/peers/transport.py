@@ -366,7 +366,7 @@ class PeerTransport:
             return True
         if hello.process in (0, peer.control.connection.remote_process):
             return True
-        # Guard: test_clone_does_not_displace_a_connected_member
+        # Safety: a clone must not displace the member that it was copied from.
         if peer.outranks(hello.peer_urls):
             return False
         peer.last_dial_target = "", ""  # so that the registered URLs are dialed first

@@ -207,7 +207,7 @@ class RaftCore:
         if self.leader_state is not None:
             self.send_timeout_now(successor, reason)
             self.become_follower(self.term, NO_MEMBER)
-            # Guard: raft/test_transfer.py
+            # Safety: otherwise it could win the next election, with the same problem.
             self._abstention_ticks = _ABSTENTION_ELECTION_TIMEOUTS * self.config.election_ticks
 
     def forget_leader(self) -> None:
@@ -422,7 +422,7 @@ class RaftCore:
         loss) can also exceed. Normally the extra check costs no valid election, because a leader
         has all committed entries (Raft paper, 5.4).
         """
-        # Guard: raft/test_history.py
+        # Safety: a voter with another history must not help to elect this member.
         return not message.reject and self.log.has_epoch(message.commit, message.epoch)
 
     def _on_vote_reply(self, message: Message) -> None:
@@ -554,7 +554,6 @@ class RaftCore:
             self._on_conflicting_leader(message)
         elif previous > log.commit and not log.matches(previous, term):
             self._reject_append(message, message.index)
-        # Guard: raft/test_history.py
         elif not log.has_epoch(previous, epoch):
             # The term number was used twice. Only the committed entries are known to match.
             self._reject_append(message, log.commit)
@@ -664,7 +663,7 @@ class RaftCore:
     def _commit_if_present(self, commit: int, message: Message) -> None:
         """Adopts a commit index from the leader, if this log has that leader's own entry there."""
         log = self.log
-        # Guard: raft/test_history.py
+        # Safety: an entry of another history can have the same index and term.
         if log.term(commit) == message.term and log.has_epoch(commit, message.epoch):
             log.commit_to(commit)
 
@@ -686,7 +685,6 @@ class RaftCore:
         ):
             log.commit_to(snapshot.index)
             self._acknowledge(message, snapshot.index)
-        # Guard: raft/test_history.py
         elif not log.has_epoch(log.commit, History(snapshot.epochs).epoch_at(log.commit)):
             # A snapshot may replace only a history that it extends.
             self._on_conflicting_leader(message)

@@ -35,7 +35,6 @@ def check_invariants(core: RaftCore, written: HardState, entries: tuple[Entry, .
         or _hard_state_violation(core, written)
         or _role_violation(core)
     )
-    # Guard: raft/test_invariants.py
     if violation:
         raise InvariantError(
             f"Raft invariant violated: {violation} ({core.role.name}, {core.hard_state}, "

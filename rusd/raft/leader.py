@@ -556,11 +556,11 @@ class Leader:
         """Returns whether a request that `member` sent in `term` alone shows that no later
         leader had been elected by then.
         """
-        # Guard: raft/test_read_index.py
+        # Safety: a member that is in another term may have elected another leader.
         return term == self.term and self._is_quorum_with(member)
 
     def _is_quorum_with(self, member: int) -> bool:
-        # Guard: raft/test_read_index.py
+        # Safety: without a quorum, another leader may have committed writes.
         return quorum.is_quorum(self.core.conf_state, {self.core.id, member})
 
     def _retry_early_reads(self) -> None:

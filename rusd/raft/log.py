@@ -185,7 +185,7 @@ class RaftLog:
         """
         if index > self.commit:
             return term < self.term(self.commit)
-        # Guard: raft/test_history.py
+        # Safety: an entry of another history can have the same index and term.
         if not self.has_epoch(index, epoch):
             return True
         if index < self.compacted:

@@ -38,7 +38,6 @@ class FairSemaphore:
             return (yield from steps)
         finally:
             if self._waiters.pop(ticket, None) is None:
-                # Guard: runtime/test_fair_semaphore.py
                 self.free += weight
             self._admit()
 

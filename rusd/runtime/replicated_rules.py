@@ -1,8 +1,8 @@
 """The constants that decide what a committed request does. They are not tuning.
 
 Members that disagree on one of them diverge, as during a rolling upgrade, or when a new release
-replays an old log. So they belong to feature level 1, and `test_feature_levels.py` fails if one
-changes. To change a rule, add a second constant with a new level in `FEATURE_MIN_LEVELS`, and let
+replays an old log. So they belong to feature level 1, and must keep their values.
+To change a rule, add a second constant with a new level in `FEATURE_MIN_LEVELS`, and let
 `FeatureLevel.number` choose between the two.
 
 Limits that are checked before a request is proposed, or that only shape its response, are local,
@@ -37,7 +37,6 @@ MAX_SMALL_TXN_SCANS = 16
 
 # A transaction beyond this limit is rejected.
 
-# Guard (16 -> 17): test_released_identifiers_keep_their_numbers
 MAX_COPIED_BYTES = 16 << 20
 """The stored values that its puts with `ignore_value` copy. It also limits a write batch. All other
 values are part of their log entry, whose size is limited.

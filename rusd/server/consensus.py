@@ -169,7 +169,7 @@ class Consensus:
 
     def _wants_snapshot(self, message: Message) -> bool:
         is_vetoed = any(veto() for veto in self.snapshot_vetoes)
-        # Guard: maintenance/test_summary_check.py
+        # Safety: a disputed copy must not overwrite this member's data.
         return not is_vetoed and self.replica.wants_snapshot(message)
 
     def _create_write_path(

@@ -21,8 +21,7 @@ def check_role(config: Config, role: StandbyState) -> None:
             "by this member's data, the cluster is a standby or is finishing its promotion, but the"
             " standby extension is off. Add standby to --extensions, and start the member again"
         )
-    # That includes every restored backup, which cannot know of a later switchover.
-    # Guard (is_pristine)) -> False): test_restored_cluster_starts_only_without_the_flag
+    # Safety: that includes every restored backup, which cannot know of a later switchover.
     if config.standby_of and not (role.state.version or role.is_pristine):
         raise BootstrapError(
             "--standby-of: this cluster already has data, its own or from a restore, which was left"
@@ -44,7 +43,7 @@ def guard_role(config: Config, role: StandbyState, fail: Callable[[Exception], N
             fail(error)
 
     if "standby" not in config.extensions:
-        # Guard: test_member_stops_when_its_cluster_becomes_a_standby
+        # Safety: the cluster can become a standby while this member runs.
         role.on_change.append(check)
         check()
 

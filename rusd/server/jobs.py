@@ -165,7 +165,6 @@ class BackgroundJobs:
         )
         exempt_staged_snapshots(storage.engine, storage.role, storage.executor)
         self._space_quota_recovery: SpaceQuotaRecovery | None = None
-        # Guard: test_alarm_is_not_cleared_with_reclaim_space_disabled, test_alarm_is_cleared_after_a_restart_with_a_larger_quota
         if config.reclaim_space:
             self._space_quota_recovery = SpaceQuotaRecovery(
                 quota=self.space_quota_monitor,

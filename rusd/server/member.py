@@ -258,7 +258,7 @@ async def _plan_start(
     data_dir = Path(config.data_dir)
     resolution = read_pending_resolution(data_dir, environment.time())
     is_force_requested = resolution.force_new_cluster or (
-        # Guard (_FORCED_MARKER_FILE) -> True): test_force_new_cluster_left_in_the_flags_does_not_remove_members_again
+        # Safety: a flag that was left in place must not remove the members again.
         config.force_new_cluster and not exists(data_dir / _FORCED_MARKER_FILE)
     )
     if is_force_requested:

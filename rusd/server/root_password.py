@@ -36,7 +36,7 @@ async def enable_auth(member: Member, hasher: PasswordHasher, password: str, log
         if member.consensus.replica.divergence is not None:
             raise DivergedError
         kind, request = await _next_step(store, hasher, password)
-        # Guard (-> ProposalWaiter()): test_late_request_cannot_change_the_password_once_auth_is_enabled
+        # Without an identity, a late request cannot change root's password.
         proposal = ProposalWaiter(identity=None)
         member.consensus.proposer.propose(kind, request.SerializeToString(), request, proposal, 0)
         failure = await proposal.failure

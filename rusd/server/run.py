@@ -112,7 +112,6 @@ def _adopt_etcd_data(config: Config, log: Logger) -> None:
         from rusd.backup.etcd_import import convert_etcd_data_dir  # few starts need it
 
         convert_etcd_data_dir(data_dir, config.wal_dir, log)
-    # Guard: test_member_does_not_start_empty_above_etcd_data
     reject_overlooked_etcd_data(data_dir, data_dir)
 
 

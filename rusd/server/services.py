@@ -212,8 +212,8 @@ class Services:
             dispatcher,
             self._config.election_timeout,
         )
-        # The client listeners open before `wait_until_ready` returns if an operator is needed.
-        # Guard: test_calls_are_rejected_until_auth_is_enabled
+        # Safety: the client listeners open before `wait_until_ready` returns if an operator is
+        # needed.
         self._admission.require_auth(required=bool(self._config.root_password))
 
     def _core_rpcs(self, storage: Storage, consensus: Consensus) -> list[Rpc]:

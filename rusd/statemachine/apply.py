@@ -365,7 +365,6 @@ class Applier:
             for kind, message in decode(data)
         ]
         applied_count = self.keyspace.consistent_index.requests
-        # Guard (False -> True): test_large_response_is_dropped_and_its_write_is_applied
         return ApplyContext(term, log_index, requests, data, applied_count, is_awaited=False)
 
     def apply(self, context: ApplyContext) -> Steps[None]:
@@ -578,7 +577,7 @@ class Applier:
     def _txn_from_reserve(self, request: ParsedTxn) -> WriteResult:
         if self.authorizer.store.enabled:
             try:
-                # Guard: test_reserve_bypasses_no_other_rule
+                # Safety: the reserve must not bypass the permissions.
                 self.authorizer.check_txn(self.current_identity, request)
             except (PermissionDeniedError, UserEmptyError):
                 raise NoSpaceError from None  # as in etcd, whether or not the key exists
@@ -617,7 +616,7 @@ class Applier:
         return self._delete_lease(lease, is_expiry=True)
 
     def _delete_lease(self, lease: Lease, *, is_expiry: bool) -> WriteOutcome:
-        # Guard: test_replay_from_any_step_writes_the_same_rows, test_large_request_is_prepared_in_several_steps
+        # Safety: a replay after a crash must split the entry into the same batches.
         if len(lease.keys) > self.keyspace.limits.rules.max_small_request_keys:
             return self._delete_large_lease(lease, is_expiry=is_expiry)
         if lease.keys and not self.keyspace.has_room_for(len(lease.keys)):
@@ -772,7 +771,6 @@ class Applier:
             handlers.update(self._auth_handlers)
         if not self.role.is_writable:
             handlers.update(dict.fromkeys(PRIMARY_ONLY_KINDS, _refuse_as_not_primary))
-            # Guard (handlers -> pass): test_reserve_is_closed_unless_the_cluster_is_writable
             return handlers
         rejection = self.alarms.rejection_error
         if rejection is None:

@@ -287,7 +287,6 @@ class Membership:
             raise MemberNotFoundError
         if action == MemberAction.PROMOTE and not existing.isLearner:
             raise NotLearnerError
-        # Guard: test_read_replica_is_never_promoted
         if action == MemberAction.PROMOTE and existing.isReadReplica:
             raise ReadReplicaPromotionError
         if action == MemberAction.UPDATE:
@@ -356,7 +355,6 @@ class Membership:
         member.CopyFrom(existing)
         member.name = published.name
         member.clientURLs[:] = published.clientURLs
-        # Guard ([*self._store_member(member)]): sim/test_resolutions.py
         return [*self._store_member(member), *self._forget_superseded(member.peerURLs)]
 
     def record_resolution(self, resolution: Resolution) -> RowChanges:

@@ -68,7 +68,7 @@ class SpaceReserve:
         key, value = _conditional_put(request)
         size = len(key) + len(value)
         old_size = keyspace.size_of(key)
-        # Guard: test_reserve_accepts_only_small_conditional_overwrites
+        # Safety: the reserve is for renewing existing keys, and must not let the data grow.
         is_new = not (old_size or key == rules.COMPACTION_MARKER_KEY)
         if size > rules.RESERVE_MAX_WRITE_BYTES or is_new:
             raise NoSpaceError
@@ -78,7 +78,7 @@ class SpaceReserve:
         growth = max(0, size - old_size)
         if sum(share) + cost > max(
             rules.RESERVE_GUARANTEED_SHARE_BYTES,
-            # Guard: test_busy_prefix_gets_half_of_the_reserve
+            # Safety: one busy prefix must not use up the whole reserve.
             rules.RESERVE_POOL_BYTES - self.used_bytes,
         ):
             raise NoSpaceError
@@ -96,7 +96,7 @@ class SpaceReserve:
     def release_compacted(self) -> None:
         """Refunds the history that is compacted now. Call it after each compaction."""
         keyspace = self._keyspace
-        # Guard: test_compaction_refunds_only_compacted_history, test_compaction_writes_no_state_for_an_unused_reserve
+        # Safety: space is refunded only once its history has been compacted.
         if not self._shares or keyspace.compacted_revision < self._boundary:
             return
         is_all_compacted = keyspace.compacted_revision == keyspace.revision

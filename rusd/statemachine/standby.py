@@ -86,7 +86,7 @@ def _with_passwords(newest: pb.Auth, known: pb.Auth, *, may_be_revoked: bool) ->
         merged[-1].MergeFrom(old)
         merged[-1].roles[:] = user.roles
         has_gained = ROOT in user.roles or after[user.name] - before.get(user.name, set())
-        # Guard: statemachine/test_standby.py
+        # Safety: a password that may have been replaced must not gain permissions.
         if may_be_revoked and has_gained and ROOT not in old.roles:
             merged[-1].password = b""
     return merged
@@ -148,7 +148,6 @@ class StandbyState:
         """Whether the cluster is a standby, or has yet to finish with its former source."""
         state = self.state
         has_leases_there = state.unchecked_leases_index or state.inherited_leases_index
-        # Guard (has_leases_there) -> False): test_extension_is_required_while_etcd_can_renew_a_lease
         return self.is_standby or state.must_reverse or bool(has_leases_there)
 
     @property
@@ -206,9 +205,8 @@ class StandbyState:
             0,
             fence_generation(self.state),
         )
-        # Guard: test_fence_is_rejected_only_if_it_predates_the_promotion
+        # Safety: a delayed fence must not stop a cluster that has been promoted since.
         if self.is_standby or is_outdated:
-            # Guard: test_standby_cannot_be_fenced
             raise FenceRejectedError
 
     def apply(self, update: pb.Update) -> WriteOutcome:
@@ -216,7 +214,7 @@ class StandbyState:
         state = self.state
         operation = update.WhichOneof("operation")
         if operation in ("transition", "leases", "quota"):
-            # Guard: test_only_the_first_of_abort_and_promotion_has_an_effect
+            # Safety: of an abort and a promotion, only the first may take effect.
             is_current = update.version == state.version
         else:
             is_current = update.session == state.session
@@ -265,14 +263,14 @@ class StandbyState:
         new = transition.state
         if new.phase not in _TRANSITIONS[old.phase]:
             return False
-        # Guard: test_promotion_needs_its_phase_and_the_drained_revision
+        # Safety: at another revision, the two clusters would not have the same data.
         if transition.revision not in (0, self._keyspace.revision):
             return False
         if old.phase == pb.PRIMARY and new.phase == pb.SEEDING:
-            # Guard: test_cluster_with_data_cannot_be_seeded
+            # Safety: seeding would overwrite the cluster's own data.
             return self.is_pristine
         if old.phase == pb.PRIMARY and new.phase == pb.FOLLOWING:
-            # Guard: test_primary_becomes_a_standby_only_under_its_fence
+            # Safety: without its fence, it may have writes that the new primary lacks.
             return bool(transition.revision) and new.fence in self.fences()
         if new.phase == pb.INSTALLING:
             return new.seed.staged_chunks == old.seed.staged_chunks
@@ -280,13 +278,12 @@ class StandbyState:
             return old.seed.installed_chunks == old.seed.staged_chunks
         if self.is_standby and new.phase == pb.PRIMARY:
             is_planned = old.phase == pb.PROMOTING and bool(transition.revision)
-            # Guard: test_planned_promotion_is_refused_under_an_alarm
             if is_planned and self._alarms.active():
                 return False  # neither side would accept writes
-            # Guard: test_passwords_and_permissions_are_merged_by_revision, test_forced_promotion_does_not_wait_for_passwords
+            # Safety: a planned promotion must not bring back replaced passwords.
             if is_planned and old.outdated_passwords_revision:
                 return False
-            # Guard: test_incomplete_copy_can_be_neither_followed_nor_promoted
+            # Safety: an incomplete copy must never become the primary.
             return old.has_copy and (is_planned or transition.bump > 0)
         return new.phase != pb.FOLLOWING or old.has_copy
 
@@ -374,7 +371,7 @@ class StandbyState:
 
     def _apply_revision(self, events: list[Event], batch: pb.Events) -> bytes:
         keyspace = self._keyspace
-        # Guard: test_conflicting_revision_is_not_applied
+        # Safety: events of another history would corrupt the copy.
         if conflict := find_conflict(keyspace, events):
             return pb.UpdateResult(conflict=conflict).SerializeToString()
         for event in events:
@@ -413,8 +410,7 @@ class StandbyState:
         for lease in sorted(leases.ttls):
             self._set_lease(lease, leases.ttls[lease])
         for lease in leases.removed:
-            # Only the source's events delete keys.
-            # Guard: test_standby_never_deletes_a_leases_keys_by_itself, test_standby_removes_a_lease_without_keys_and_ignores_an_unknown_one
+            # Safety: only the source's events delete keys.
             if lease in self._lessor and not self._lessor.get(lease).keys:
                 self._lessor.revoke(lease)
                 self._store_lease(lease)
@@ -423,7 +419,7 @@ class StandbyState:
         """Corrects TTLs after a promotion. None is lowered: a renewal may have promised it."""
         for lease, ttl in sorted(leases.ttls.items()):
             own = self._lessor.get(lease) if lease in self._lessor else None
-            # Guard: test_deferred_check_only_extends_leases_from_before_the_promotion
+            # Safety: a lease that was granted since may reuse the ID, and none is shortened.
             if own and own.grant_index <= self.state.unchecked_leases_index and own.ttl < ttl:
                 self._set_lease(lease, ttl)
 

@@ -49,7 +49,6 @@ def ensure_format(data_dir: Path, level: int = MAX_FEATURE_LEVEL) -> None:
     found = _read_format(data_dir)
     if found is None:
         set_format(data_dir, level)
-    # Guard: storage/test_format_version.py
     elif found < _FORMAT_OF_LEVEL_1:
         raise OSError(
             f"the data directory {data_dir} has an unsupported format, from before the first "

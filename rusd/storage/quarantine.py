@@ -91,7 +91,6 @@ def move_to_quarantine(data_dir: Path, wal: str, now: float) -> Path:
         now += 1
     quarantine_dir.mkdir(0o700)
     if exists(data_dir / "member"):
-        # Guard: test_quarantine_keeps_the_corrupt_data_and_is_not_repeated_on_the_same_day
         (data_dir / "member").rename(quarantine_dir / "member")
     sync_directory(quarantine_dir)
     sync_directory(data_dir)
@@ -109,11 +108,11 @@ def finish_interrupted_quarantine(data_dir: Path, wal: str) -> None:
     """Moves the rest of the WAL in --wal-dir (`wal`) to quarantine, if its database is already
     there. Raises OSError.
     """
-    # Guard: storage/test_quarantine.py
+    # Safety: a WAL that still has its database is in use.
     if wal and not has_database_directory(data_dir / "member"):
         wal_id = read_wal_id(Path(wal))
         for quarantine_dir in _quarantine_dirs(data_dir):
-            # Guard: storage/test_quarantine.py
+            # Safety: another database's WAL must not be moved.
             if wal_id and read_wal_id(quarantine_dir / "member") == wal_id:
                 _move_separate_wal(Path(wal), quarantine_dir.name)
 
@@ -153,7 +152,7 @@ def blocking_quarantine_dir(data_dir: Path, now: float) -> Path | None:
     for quarantine_dir in quarantine_dirs:
         if quarantine_dir.name > yesterday and not exists(quarantine_dir / _DIVERGED_FILE):
             return quarantine_dir
-    # Guard: storage/test_quarantine.py
+    # Safety: repeated quarantines would fill the disk.
     return quarantine_dirs[0] if len(quarantine_dirs) >= _MAX_QUARANTINE_DIRS else None
 
 

@@ -71,7 +71,7 @@ def staged_restore(data_dir: Path, wal: str) -> Iterator[StagedRestore]:
         _require_empty(data_dir, "data-dir", wal_dir)  # another process may have been faster
         if owner and new_data_dir:  # now, so that a repeated restore finds the same owner
             transfer_tree(new_data_dir, owner)
-        # Guard: storage/test_restore_staging.py
+        # Safety: only the WAL of an interrupted restore may be deleted.
         if exists(staging) and _is_new_wal(wal_dir):
             _remove_wal(wal_dir)
         _require_empty(wal_dir, "wal-dir", wal_dir)
@@ -98,7 +98,6 @@ def reject_interrupted_restore(data_dir: Path) -> None:
     The caller holds the directory's lock.
     """
     staging = data_dir / _STAGING_DIR
-    # Guard: storage/test_restore_staging.py
     if exists(staging) and not exists(data_dir / "member"):
         raise OSError(
             f"a restore into {data_dir} was interrupted: run it again. To start without its data, "

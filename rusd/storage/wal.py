@@ -269,7 +269,6 @@ class Wal:
         size = 0
         for span in spans[position:]:
             if span.first_index > last or size >= self._limits.read_bytes:
-                # Guard: test_read_committed_returns_current_entries_and_no_replaced_ones
                 last = min(last, span.first_index - 1)  # any later ones were replaced
                 break
             size += span.end - span.start
@@ -723,7 +722,6 @@ def _list_segments(directory: Path) -> list[_Segment]:
     """Returns a directory's segments in order, without reading them. Raises OSError."""
     segments = [_parse_segment(path) for path in list_directory(directory, "*.log")]
     for previous, segment in pairwise(segments):
-        # Guard: test_segments_of_two_wals_are_rejected_and_kept
         if previous.sequence == segment.sequence:
             raise OSError(
                 f"{previous.path} and {segment.path} belong to different WALs: move away the files "
@@ -870,7 +868,6 @@ def _read_segment(path: Path) -> bytes:
     Every byte is read, because recovery truncates the tail. Raises OSError.
     """
     with path.open("rb") as file:
-        # Guard (st_size -> 0): test_member_survives_the_faults_of_past_bugs[optional-calls]
         size = os.fstat(file.fileno()).st_size
         end = 0
         while end + _FRAME_HEADER.size <= size:
@@ -902,8 +899,7 @@ def _declared_end(segment: _Segment, data: bytes, offset: int, base: int = 0) ->
     if not data.startswith(_header_crc(segment, base + offset, header), header_end):
         return None
     length: int = _FRAME_HEADER.unpack(header)[2]
-    # Zeros and erased flash (0xFF) each match their checksum under one salt.
-    # Guard: test_erased_header_is_invalid_even_if_its_checksum_matches
+    # Safety: zeros and erased flash (0xFF) each match their checksum under one salt.
     if not _HEADER_CRC.size < length <= _MAX_FRAME_BYTES:
         return None
     return header_end + length
@@ -934,7 +930,7 @@ def _is_torn(segment: _Segment, data: bytes, offset: int) -> bool:
 
     Such a write leaves some of its sectors zero or missing, and nothing but zeros after its end.
     """
-    # Guard: storage/test_wal_torn_tail.py
+    # Safety: truncating a durable frame would lose acknowledged writes.
     if offset == 0 or _find_frame(segment, data, offset) >= 0:
         return False  # it was durable, by invariant 5 or 4
     written = len(data.rstrip(b"\0"))

@@ -21,7 +21,7 @@ _TESTED_INTERPRETERS: Final = ("cpython-311", "cpython-312", "cpython-313", "cpy
 """The interpreters whose SSLContext is known to start with the pointer to OpenSSL's SSL_CTX.
 
 On any other, following that pointer could crash the member. Before adding one, check `PySSLContext`
-in its `Modules/_ssl.c`, and run tests/unit/tls/test_key_usage.py on it.
+in its `Modules/_ssl.c`, and run the TLS tests on it.
 """
 
 

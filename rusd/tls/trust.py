@@ -45,7 +45,6 @@ def client_ssl_context(ca_file: str, cert: str, key: str, *, verify: bool = True
     context.set_alpn_protocols(["h2"])
     context.check_hostname = False
     if verify:
-        # Guard: tls/test_host_names.py
         context.sslsocket_class = NameCheckingSocket
     else:
         context.verify_mode = ssl.CERT_NONE

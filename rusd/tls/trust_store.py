@@ -56,7 +56,6 @@ class TrustStore:
         }
         self._current = current
         self._update_problems()
-        # Guard: tls/test_trust_store.py
         return [*current, *self._renewals]
 
     def problems(self) -> list[str]:
@@ -125,9 +124,9 @@ def _renews(new: x509.Certificate, old: x509.Certificate) -> bool:
             basic is not None
             and basic.ca
             and new.subject == old.subject
-            # Guard: tls/test_trust_store.py
+            # Safety: a CA with another key or other constraints must not extend the old one's
+            # trust.
             and new.public_key() == old.public_key()
-            # Guard: tls/test_trust_store.py
             and _constraints(new) == _constraints(old)
         )
     except CERTIFICATE_PARSE_ERRORS:

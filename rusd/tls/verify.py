@@ -96,7 +96,6 @@ class PeerCertVerifier:
         if certificate is None:
             raise CertificateRejectedError("tls: the server has sent no certificate")
         if not self._settings.self_signed:
-            # Guard: tls/test_host_names.py
             if not matches_host(certificate, host):
                 names, addresses = _subject_alt_names(certificate)
                 mismatch = describe_mismatch(host, names + addresses)

@@ -47,7 +47,6 @@ async def connect(
             local_addr_infos=[_address_info(source, 0)] if source else None,
             happy_eyeballs_delay=_ATTEMPT_DELAY_S,
         )
-    # Guard (-> connected): test_descriptor_is_closed_exactly_once
     return await loop.create_connection(protocol_factory, sock=for_event_loop(connected))
 
 

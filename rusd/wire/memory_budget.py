@@ -196,7 +196,7 @@ class _Progress:
         """Returns the state after another check."""
         self.slow_checks = min(self.slow_checks + 1, _SLOW_CHECKS)
         drained = (transferred - self._transferred) * _MAX_CHECKS_TO_DRAIN
-        # Guard: wire/test_memory_budget.py
+        # Safety: a client that reads a trickle must not hold the memory forever.
         is_slow = held <= 2 * self._held and drained < held * self.slow_checks
         return self if is_slow else _Progress(held, transferred)
 
@@ -338,7 +338,7 @@ class MemoryBudget:
         while self.waiting_count:
             waiter = self._waiters.peek()
             if not waiter.is_stale:
-                # Guard: wire/test_memory_budget.py
+                # Safety: admitting it now would exceed the memory budget.
                 if self.used_bytes - self._overtaker_bytes > self._max_used_beside(waiter.size):
                     return
                 self._admit(waiter)

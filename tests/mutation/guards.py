@@ -1,80 +1,51 @@
-"""Finds the safety guards in rusd's source, and their mutants and tests.
+"""Finds the mutants of rusd's safety guards, which are the lines below `# Safety:` comments."""
 
-A guard is a line below a comment that names the tests that depend on it:
-
-    # Guard: test_unsafe_scaling_is_refused, membership/test_decision.py
-
-Its mutants are the line's removals, so each condition is tested from both sides. A selector, as in
-`# Guard (is_outdated -> False):`, chooses the mutants whose description ends with it instead. Use
-one if the tests are slow. `# Guard (except ENDING; ENDING):` leaves out removals that change
-nothing, or only the cost.
-"""
-
-import re
-from collections import defaultdict
-from collections.abc import Iterator
-from dataclasses import dataclass
-from functools import cache
+from collections import Counter
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
 from tests.mutation.operators import ROOT, Kind, Mutant, mutants_of
 
-_COMMENT: Final = re.compile(r"\s*# Guard(?: \((?P<selector>.+)\))?: (?P<tests>.+)")
+REVIEWED_SURVIVORS: Final = {
+    # These change only which failure is reported.
+    "rusd/extensions/archive/leader.py::_check": 1,
+    "rusd/extensions/archive/takeover.py::take_over_archive": 1,
+    # It verifies a base backup although nothing would be deleted.
+    "rusd/extensions/archive/retention.py::expired_objects": 1,
+    # It keeps one more entry.
+    "rusd/node/log_truncation.py::_truncate_wal": 1,
+}
+"""How many mutants of a function's guards do no harm."""
 
 
-@dataclass(frozen=True, slots=True)
-class Guard:
-    """A line of rusd that prevents a destructive action or a wrong response."""
+def guard_mutants(path: Path) -> Iterator[Mutant]:
+    """Yields the removals in each guard of a module, whose path is relative to the repository.
 
-    mutants: list[Mutant]
-    tests: list[str]
-    """Node IDs for pytest."""
-
-    @property
-    def stages(self) -> list[list[str]]:
-        """The named tests, and then their neighbours in tests/unit, which have the honest user."""
-        files = {test.partition("::")[0] for test in self.tests if test.startswith("tests/unit/")}
-        return [self.tests, sorted(files - set(self.tests))]
-
-
-def find_guards(path: Path) -> Iterator[Guard]:
-    """Yields the guards of a module, whose path is relative to the repository.
-
-    Raises ValueError if a guard has no mutant, or names a test that does not exist.
+    Raises ValueError if a guard has none.
     """
     source = (ROOT / path).read_text()
-    matches = list(map(_COMMENT.fullmatch, source.splitlines()))
-    comments = [
-        (each, 1 + matches.index(None, index)) for index, each in enumerate(matches) if each
+    lines = [line.lstrip() for line in source.splitlines()]
+    is_comment = [line.startswith("#") for line in lines]
+    guards = [
+        1 + is_comment.index(False, index)
+        for index, line in enumerate(lines)
+        if line.startswith("# Safety:")
     ]
-    mutants = mutants_of(path, source, [line for _, line in comments]) if comments else []
-    for comment, line in comments:
-        found = _select([each for each in mutants if each.line == line], comment["selector"])
-        if not found:
-            raise ValueError(f"{path}:{line}: the guard has no mutant")
-        tests = []
-        for test in comment["tests"].split(", "):
-            name, bracket, parameters = test.partition("[")
-            if name not in _tests_by_name():
-                raise ValueError(f"{path}:{line}: there is no test {name}")
-            tests += [each + bracket + parameters for each in _tests_by_name()[name]]
-        yield Guard(found, tests)
+    mutants = mutants_of(path, source, guards) if guards else []
+    for guard in guards:
+        removals = [each for each in mutants if each.line == guard and each.kind is Kind.REMOVAL]
+        if not removals:
+            raise ValueError(f"{path}:{guard}: no condition or statement follows the comment")
+        yield from removals
 
 
-def _select(mutants: list[Mutant], selector: str | None) -> list[Mutant]:
-    if selector and not selector.startswith("except "):
-        return [each for each in mutants if each.change.endswith(selector)]
-    excluded = tuple(selector.removeprefix("except ").split("; ")) if selector else ()
-    return [x for x in mutants if x.kind is Kind.REMOVAL and not x.change.endswith(excluded)]
+def function_of(mutant: Mutant) -> str:
+    """Returns a mutant's key in `REVIEWED_SURVIVORS`."""
+    return f"{mutant.path}::{mutant.function.name if mutant.function else ''}"
 
 
-@cache
-def _tests_by_name() -> dict[str, list[str]]:
-    """Returns node IDs by the name of a function, or by the last two parts of a file's path."""
-    tests = defaultdict(list)
-    for file in sorted(ROOT.glob("tests/**/test_*.py")):
-        tests[f"{file.parent.name}/{file.name}"].append(str(file.relative_to(ROOT)))
-        for name in re.findall(r"^(?:async )?def (test_\w+)", file.read_text(), re.MULTILINE):
-            tests[name].append(f"{file.relative_to(ROOT)}::{name}")
-    return dict(tests)
+def unreviewed(survivors: Sequence[Mutant]) -> list[Mutant]:
+    """Returns the survivors of each function that has more than were reviewed."""
+    excess = Counter(map(function_of, survivors)) - Counter(REVIEWED_SURVIVORS)
+    return [each for each in survivors if function_of(each) in excess]

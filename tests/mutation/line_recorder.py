@@ -1,4 +1,4 @@
-"""A pytest plugin that tells coverage.py which test runs, and how much CPU time it took."""
+"""A pytest plugin that tells coverage.py which test runs, and how long it took."""
 
 import os
 import time
@@ -19,8 +19,8 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
     coverage = Coverage.current()
     assert coverage is not None, "run pytest with `coverage run`"
     coverage.switch_context(item.nodeid)
-    started_at = time.process_time()
+    started_at = time.monotonic()
     result = yield
     with costs_file(Path(os.environ["COVERAGE_FILE"])).open("a") as costs:
-        costs.write(f"{time.process_time() - started_at} {item.nodeid}\n")
+        costs.write(f"{time.monotonic() - started_at} {item.nodeid}\n")
     return result

@@ -24,8 +24,6 @@ class Kind(Enum):
     """It takes away a statement, a condition, a clause, an operand or an element."""
     ALTERATION = auto()
     """It changes an operator or a constant."""
-    SUBSTITUTION = auto()
-    """It replaces a value. Most of these only raise a TypeError, so samples leave them out."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +35,8 @@ class Mutant:
     node: ast.expr | ast.stmt
     replacement: str
     kind: Kind
+    function: ast.FunctionDef | ast.AsyncFunctionDef | None
+    """The innermost function around `node`. None if it runs at import."""
 
     @property
     def line(self) -> int:
@@ -66,14 +66,16 @@ def mutants_of(path: Path, source: str, lines: Collection[int] = ()) -> list[Mut
 
     Messages, log calls and assertions are left unchanged.
     """
-    operators = {
-        Kind.SUBSTITUTION: _substitutions,
-        Kind.ALTERATION: _alterations,
-        Kind.REMOVAL: _removals,
-    }
+    operators = {Kind.ALTERATION: _alterations, Kind.REMOVAL: _removals}
     nodes = list(_walk(ast.parse(source), lines))
+    functions = {
+        line: node
+        for node in nodes  # inner functions come later
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+        for line in lines_of(node)
+    }
     mutants = {
-        (node, replacement): Mutant(path, node, replacement, kind)
+        (node, replacement): Mutant(path, node, replacement, kind, functions.get(node.lineno))
         for kind, operator in operators.items()
         for parent in nodes
         for node, replacement in operator(parent)
@@ -81,6 +83,11 @@ def mutants_of(path: Path, source: str, lines: Collection[int] = ()) -> list[Mut
         and not (isinstance(node, ast.Constant) and replacement == repr(node.value))
     }
     return sorted(mutants.values(), key=lambda each: (each.line, each.node.col_offset))
+
+
+def lines_of(node: ast.stmt) -> range:
+    """Returns the numbers of a statement's lines."""
+    return range(node.lineno, (node.end_lineno or node.lineno) + 1)
 
 
 def _walk(node: ast.AST, lines: Collection[int]) -> Iterator[ast.AST]:
@@ -179,24 +186,3 @@ def _alterations(node: ast.AST) -> Iterator[tuple[ast.expr, str]]:
             yield node, ast.unparse(ast.BinOp(left, ast.Sub(), operand))
         case ast.BinOp(left, ast.Sub(), operand):
             yield node, ast.unparse(ast.BinOp(left, ast.Add(), operand))
-
-
-def _substitutions(node: ast.AST) -> Iterator[tuple[ast.expr | ast.stmt, str]]:
-    match node:
-        case ast.Call(function, arguments, keywords):
-            yield node, "0"
-            for argument in arguments:
-                if not isinstance(argument, ast.Starred | ast.GeneratorExp):
-                    yield node, ast.unparse(argument)
-                    yield argument, "0"
-            for keyword in keywords:
-                others = [each for each in keywords if each is not keyword]
-                yield node, ast.unparse(ast.Call(function, arguments, others))
-        case ast.Compare():
-            yield from _decided(node)
-        case ast.ListComp():
-            yield node, "[]"
-        case ast.Assign(value=ast.Attribute() as value):
-            yield value, "0"
-        case ast.Return(ast.expr()):
-            yield node, "pass"

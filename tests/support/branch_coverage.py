@@ -1,7 +1,8 @@
 """`make coverage`: the report by package, and a coverage.py plugin that measures killed members.
 
 coverage.py saves its data when a process exits, but tests kill their members, and a member that
-stops gracefully ends by signalling itself. The plugin makes `os.kill` save the data first.
+stops gracefully ends by signalling itself. The plugin makes `os.kill` save the data first. It
+also attributes the lines of a member process to the test that has started it.
 """
 
 import json
@@ -10,9 +11,10 @@ import signal
 import time
 from collections import Counter, defaultdict
 from pathlib import Path
-from typing import Final
+from types import FrameType
+from typing import Any, Final
 
-from coverage import Coverage
+from coverage import Coverage, CoveragePlugin
 
 _SAVE_AND_DIE: Final = signal.SIGXCPU
 """A signal that neither rusd nor the tests use."""
@@ -22,10 +24,20 @@ _REPORT_FILE: Final = "report.json"
 _real_kill: Final = os.kill
 
 
-def coverage_init(_registry: object, _options: object) -> None:
+class _StartingTest(CoveragePlugin):
+    def dynamic_context(self, frame: FrameType) -> str | None:
+        # Not at import, which a fork server does once for many tests.
+        if frame.f_code.co_name != "main" or frame.f_globals.get("__name__") != "rusd.cli":
+            return None
+        return os.environ.get("PYTEST_CURRENT_TEST", "").rpartition(" (")[0] or None
+
+
+def coverage_init(registry: Any, _options: object) -> None:
     """Installs the plugin. coverage.py calls this in every measured process."""
     if "COVERAGE_FILE" not in os.environ:
         return
+    if "PYTEST_CURRENT_TEST" in os.environ:
+        registry.add_dynamic_context(_StartingTest())
     directory = Path(os.environ["COVERAGE_FILE"]).parent
 
     def unsaved_marker(pid: int) -> Path:

@@ -100,6 +100,15 @@ _KILL_TESTS: Final = "tests/integration/cluster/test_kill.py"
 _SOAK_TEST_DIRECTORIES: Final = (
     "tests/compat", "tests/integration/cluster", "tests/integration/standby", "tests/sim",
 )  # fmt: skip
+_GUARD_TESTS: Final = (
+    "tests/unit", "tests/faults", "tests/integration/client", "tests/integration/helm",
+    "tests/integration/standby",
+    *(f"tests/integration/cluster/test_{name}.py"
+      for name in ("conflicts", "object_store", "read_replica", "startup_guards")),
+    *(f"tests/sim/test_{name}.py"
+      for name in ("leadership", "read_replicas", "removed_members", "resolutions", "statefulset")),
+)  # fmt: skip
+"""Where the safety guards are tested. Tracing all slow tests would take hours."""
 _KUBERNETES_NODE: Final = (
     "kubeadm", "kubelet", "kubectl", "coredns", "containerd", "/usr/lib/cni", "conntrack",
     "iptables", "debootstrap", "go",
@@ -230,12 +239,13 @@ SOAK: Final = {
             ("others", " ".join(f"--ignore={each}" for each in _SOAK_TEST_DIRECTORIES)),
         )
     },
+    # Tracing can make a test time out, so the mutation runner's own control run decides.
     "mutations/guards": Job(
-        "python -m tests.mutation guards $MUTATIONS",
+        f"make coverage PYTEST_ARGS='{' '.join(_GUARD_TESTS)}';"
+        " python -m tests.mutation guards $VENV/coverage/data $MUTATIONS",
         build=Build.INTERPRETED,
         checks="that a test fails when a safety guard is disabled",
     ),
-    # Tracing can make a test time out, so the sample's own control run decides.
     "mutations/sample": Job(
         "make coverage PYTEST_ARGS=\"-m 'not (slow or soak)' --ignore=tests/sim\";"
         " python -m tests.mutation sample $VENV/coverage/data --seed $SEED --record",

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.mutation.guards import find_guards
+from tests.mutation.guards import REVIEWED_SURVIVORS, function_of, guard_mutants, unreviewed
 from tests.mutation.operators import ROOT, Kind, Mutant, mutants_of
 from tests.mutation.runner import ControlError, find_survivors
 
@@ -24,9 +24,14 @@ def _removals() -> dict[str, Mutant]:
 
 
 @pytest.mark.extensions
-def test_every_guard_has_a_mutant_and_its_tests_exist() -> None:
+def test_every_guard_has_a_mutant_and_only_reviewed_ones_may_survive() -> None:
     files = (file.relative_to(ROOT) for file in ROOT.glob("rusd/**/*.py"))
-    assert [guard for file in files for guard in find_guards(file)]
+    mutants = [mutant for file in files for mutant in guard_mutants(file)]
+    assert unreviewed(mutants) == mutants
+    for function, count in REVIEWED_SURVIVORS.items():
+        own = [each for each in mutants if function_of(each) == function]
+        assert not unreviewed(own[:count])
+        assert unreviewed(own[: count + 1])
 
 
 def test_mutants_remove_each_clause_and_leave_log_calls() -> None:

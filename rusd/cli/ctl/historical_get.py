@@ -72,7 +72,6 @@ def revision_at(client: CtlClient, at: pb.HistoryPoint) -> int:
     response = client.call(REVISION_AT_METHOD, at)
     clock = response.clock_ms / 1000
     skew_s = max(sent_at - clock, clock - time.time())
-    # Guard: insight/test_commands.py
     if at.HasField("time") and skew_s > _MAX_CLOCK_SKEW_S:
         raise CommandError(
             f"the clocks of the member and of this machine differ by {skew_s:.0f} s, so the time "

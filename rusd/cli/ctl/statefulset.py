@@ -95,20 +95,17 @@ def scale(
         is_unreachable = isinstance(error, scaling.ClusterUnreachableError)
         is_listening = is_unreachable and any(map(_accepts_connections, options.endpoints))
         # Without a current size, this is a first installation, before which nothing may listen.
-        # Guard (False): test_scale_fails_on_an_unidentified_server_that_the_chart_did_not_install
         if is_listening and not current_replicas:
             raise CommandError(
                 "the Service has a server that this chart did not install, and that cannot be "
                 f"identified as rusd ({error}). {scaling.MIGRATION_ADVICE}"
             ) from None
-        # Guard (False): test_scale_needs_the_cluster_only_to_change_its_size
         if is_resized and is_unreachable:
             cause, advice = _diagnose(error.__cause__, is_listening, current_replicas)
             raise CommandError(
                 f"cannot scale from {current_replicas} to {replicas} members {cause} ({error}). "
                 f"{advice}"
             ) from None
-        # Guard (is_unreachable) -> False): test_scale_fails_if_the_membership_was_not_changed
         if current_replicas != replicas and not is_unreachable:
             raise CommandError(f"cannot scale to {replicas} members: {error}") from None
         click.echo(f"Skipped the membership check: {error}")
@@ -175,7 +172,6 @@ def init(
     """
     if not args or not data_dir:
         raise bad_arguments_error("statefulset init requires --data-dir and a command")
-    # Guard (False): test_init_restores_only_an_empty_pod_of_a_cluster_that_is_not_running
     if not is_unused_volume(Path(data_dir)):
         click.echo(f"Nothing to do: {data_dir} is not empty.")
     elif ready := next(filter(_is_ready, filter(None, ready_urls.split(","))), None):
@@ -192,7 +188,6 @@ def _is_ready(url: str) -> bool:
         closing(HTTPConnection(parts.netloc, timeout=_READY_TIMEOUT_S)) as connection,
     ):
         connection.request("GET", parts.path)
-        # Guard (False): test_init_restores_only_an_empty_pod_of_a_cluster_that_is_not_running
         return connection.getresponse().status == 200
     return False
 

@@ -585,7 +585,7 @@ class Archiver:
             errors: list[str] = []
             try:
                 async with asyncio.timeout(_FLUSH_TIMEOUT_S):
-                    # Guard: test_stop_archives_the_last_writes
+                    # Safety: otherwise the archive would lack the last writes.
                     await self._flush(errors)
             except TimeoutError:
                 errors.append(self._status.failure or "the object store is too slow")

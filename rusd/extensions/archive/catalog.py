@@ -317,7 +317,7 @@ class Catalog:
                 and parent.header.sequence <= last
             )
         )
-        # Guard: test_superseded_timeline_that_grows_is_a_candidate_again
+        # Safety: a parent that has grown since has writes that its successor lacks.
         return parent if is_whole else None
 
     def candidate_timelines(self) -> list[StoredTimeline]:

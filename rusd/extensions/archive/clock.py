@@ -189,5 +189,5 @@ class WallClocks:
         """
         offsets = self.offsets()
         now = self._now()
-        # Guard: test_clock_that_is_ahead_does_not_delete_early
+        # Safety: a clock that has just jumped ahead would expire backups early.
         return now + offsets.earliest if now - self._stepped_at >= seconds else None

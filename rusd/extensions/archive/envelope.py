@@ -59,7 +59,7 @@ class SegmentRange:
     def is_linked_to(self, previous: "SegmentRange") -> bool:
         """Returns whether this segment directly follows `previous` in the hash chain."""
         return (
-            # Guard: test_authentic_segment_of_another_writer_is_not_spliced
+            # Safety: an authentic segment of another writer must not be spliced into the chain.
             self.first.previous == previous.header_hash
             and self.first.key_id == previous.header.key_id
         )
@@ -163,7 +163,6 @@ def _read_header(source: ByteReader, keyring: Keyring) -> tuple[Header, bytes]:
         if not keyring.skips_authentication:
             raise
     else:
-        # Guard: test_forged_segment_is_rejected
         if not hmac.compare_digest(tag, hmac.digest(key.mac_key, encoded, "sha256")):
             raise InvalidObjectError("it is corrupt or forged: authentication failed")
     times = header.time, header.complete_until, header.base.latest_time

@@ -344,7 +344,7 @@ class ArchiveSession:
                 and hashes.get(newest.header.sequence, newest.header_hash) != newest.header_hash
             ):
                 raise ConflictError(f"another process has written to {self._timeline.name}")
-            # Guard (except not result.failure -> True): test_lost_tail_is_reported_while_no_later_segment_shows_the_gap
+            # Safety: no later segment reveals a lost tail as a gap.
             if result.last_sequence < own and not result.failure:
                 missing = f"segment {result.last_sequence + 1} and later ones are missing"
                 result = ChainCheckResult(result.last_sequence, result.base, newest, missing)
@@ -437,12 +437,11 @@ class ArchiveSession:
 
     async def _apply_retention(self) -> None:
         keep = self._settings.keep
-        # Only a timeline whose newest point is known to be restorable is trimmed.
-        # Guard: test_retention_waits_while_the_newest_point_is_not_restorable
+        # Safety: only a timeline whose newest point is known to be restorable is trimmed.
         while not self._is_chain_intact:
             await asyncio.sleep(_CUT_INTERVAL_S)
         time = self._clocks.steady_time(min(_MIN_STABLE_CLOCK_S, keep))
-        # Guard: test_retention_deletes_no_history
+        # Safety: without a retention period and a steady clock, no history may be deleted.
         cutoff = time - keep if keep and time is not None else -inf
         written = self._context.counters.written_bytes
         try:
@@ -468,7 +467,6 @@ class ArchiveSession:
         """
         catalog = Catalog(store, self._all_keys)
         name = self._timeline.name
-        # Guard (get(name) -> 0): test_retention_never_deletes_another_timeline
         own = catalog.timelines.get(name)
         other_candidates = [
             each.name for each in catalog.candidate_timelines() if each.name != name

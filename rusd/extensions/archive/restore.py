@@ -146,7 +146,7 @@ class RecoveryPoint:
         """
         if row.index != self.index:
             return row.index < self.index
-        # Guard: test_rows_after_the_revision_in_the_same_entry_are_left_out
+        # Safety: one log entry can have several revisions, and rows after the target.
         return self.is_whole_entry or row.next_revision <= self.revision
 
     def __str__(self) -> str:
@@ -382,7 +382,7 @@ class BackupChain:
         if target.time_ms is not None:
             return self._locate_time(target.time_ms)
         if target == NEWEST_TARGET:
-            # Guard: test_gap_needs_a_flag_that_accepts_the_loss
+            # Safety: stopping at a gap would silently lose the later writes.
             return None if self.gap_reason else recovery_point_at_end(self.last_header)
         if target.is_reached(self.base.manifest):
             return recovery_point_at_end(self.base.manifest)
@@ -430,7 +430,6 @@ class BackupChain:
                 break
         if after is None and self.last_header.time < time_ms:
             return None
-        # Guard: test_restore_rejects_a_time_among_changes_without_timestamps
         if time_ms - current_until > TIME_RESOLUTION_MS or self._has_clock_jumped_back(time_ms):
             choices = f"--at-index {point.index} restores {point}, which is before it"
             if after is not None:

@@ -38,12 +38,12 @@ def expired_objects(
     data.
     """
     for base in reversed(bases):
-        # Guard: test_retention_deletes_no_history, test_base_backup_with_an_old_label_is_not_old_by_the_stores_clock, test_base_backup_is_not_old_because_the_stores_clock_was_behind
+        # Safety: either clock may have been behind, which would expire the history early.
         if max(base.manifest.base.latest_time / 1000, base.manifest_object.info.modified) <= cutoff:
             kept = base.manifest_object
-            # Guard: test_retention_keeps_everything_that_the_recovery_window_needs
+            # Safety: the recovery window needs everything from this base backup on.
             expired = [each.info.name for each in listing.objects if each.last < kept.first]
-            # Guard (except not expired -> False): test_corrupt_base_backup_does_not_replace_an_older_one
+            # Safety: a corrupt base backup must not replace an older one.
             if not expired or is_intact(base):
                 return expired
     return []
@@ -81,7 +81,7 @@ def merge_segments(
         islice(leftovers.items(), _MAX_MERGES_PER_PASS),
         ((_merge(store, keyring, timeline, group), group) for group in groups),
     ):
-        # Guard: test_merge_deletes_nothing_without_a_valid_replacement
+        # Safety: the originals are the only copy until their replacement has been read back.
         if merged is not None and not fetch_segments(store, keyring, timeline, merged).error:
             delete([each.info.name for each in covered])
             deleted += len(covered)

@@ -126,7 +126,7 @@ async def take_over_archive(
     reason = new_timeline_reason(context, timeline, settings)
     if not reason and not end.is_intact:
         reason = "the timeline's last segment is missing, corrupt or forged"
-    # Guard (except not reason -> True): test_rolled_back_member_starts_a_new_timeline, test_restarted_member_continues_a_timeline_without_objects
+    # Safety: appending to another history would corrupt its timeline.
     elif not reason and end.last_valid_segment is not None and not is_own:
         reason = "the timeline has another history: a member was rolled back or cloned"
     if reason or end.last_valid_segment is None:
@@ -144,7 +144,6 @@ def _reject_plaintext(settings: pb.Settings, store: ObjectStore) -> None:
     It lists the object store even with a key, so that no timeline is started in a store that cannot
     be read.
     """
-    # Guard: test_member_without_the_key_writes_nothing
     if any(each.is_encrypted for each in list_archive(store).values()) and not settings.key_id:
         raise ArchiveError(
             "the archive is encrypted, and this cluster has no key. Start the members with "
@@ -169,8 +168,7 @@ async def _start_timeline(
     parent = pb.Parent(name=old.name) if old.name else old.parent
     if shared is not None and shared.last_valid_segment is not None:
         parent.shared_revision = shared.last_valid_segment.header.end.revision
-        # Another incarnation may be a copy of a cluster that still runs.
-        # Guard: test_forced_copy_does_not_replace_production
+        # Safety: another incarnation may be a copy of a cluster that still runs.
         if old.incarnation == incarnation:
             parent.superseded_at = shared.last_valid_segment.header.sequence
     new = pb.Timeline(

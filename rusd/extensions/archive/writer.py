@@ -270,7 +270,7 @@ class SegmentWriter:
             raise
         assert self._last_upload is not None
         self._last_upload.up_to_date_at = up_to_date_at
-        # Guard: test_wrong_clock_changes_neither_the_order_nor_other_times, test_base_backup_is_labeled_no_earlier_than_its_changes
+        # Safety: a wrong clock must not reorder segments, or date one before its changes.
         return SegmentCut(self._last_upload, max(offsets.upper_ms(now), floor + 1), digest)
 
     def _position(self) -> pb.Position:
@@ -373,12 +373,12 @@ class SegmentWriter:
         if not is_recorded:
             self._capture = EventBuffer(self._buffer_events)
             keyspace.start_capture(self._capture)
-        # Guard: test_gap_is_followed_by_a_base_backup_and_is_never_restored
+        # Safety: a segment must not silently omit changes that are no longer stored.
         if mark_at(keyspace.backend.state, self._covered_index) is None:
             return None
         if is_recorded:
             return self._captured_blocks(recorded)
-        # Guard: test_gap_is_followed_by_a_base_backup_and_is_never_restored
+        # Safety: the compacted events are gone, so a segment would be incomplete.
         if keyspace.compacted_revision > start.revision:
             return None
         return self._stored_blocks(read_records(keyspace.backend, start.revision + 1, end.revision))

@@ -81,9 +81,8 @@ class Availability:
         if rejection_status is None or path.startswith(_STATUS_METHODS):
             return None
         if path.startswith(_ADMIN_METHODS):
-            # Until the first copy there are no users. Anyone could add a member that gets the data
-            # later, or make this member send its password to another URL.
-            # Guard (True): test_standby_without_users_yet_rejects_every_change
+            # Safety: until the first copy there are no users. Anyone could add a member that gets
+            # the data later, or make this member send its password to another URL.
             return None if self._role.state.has_copy else rejection_status
         if rejection_status is errors.STOPPED_FOLLOWING:
             # The copy can still be inspected and saved, but a watch would silently miss events.

@@ -397,7 +397,6 @@ class StandbyCommands:
             current = await self._monitor.observe()
         except StandbyError:
             return
-        # Guard (False): test_standby_does_not_leave_a_primary_for_a_copy_of_it
         if not why_not_primary(state, current):
             raise StandbyError(
                 f"the current source at {current.member.endpoint} is still a primary, and that"

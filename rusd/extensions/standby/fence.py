@@ -55,7 +55,6 @@ async def check_fence(
         fragile = [await read_limits(context, each) for each in members if each.has_fragile_fence]
     warnings += [f"A member of the source was not checked: {failure}." for failure in failures]
     for each in members:
-        # Guard (False): test_promotion_is_refused_if_the_urls_name_two_clusters
         if each.cluster_id != source.cluster_id:
             raise StandbyError(
                 f"{each.member.endpoint} belongs to another cluster than {source.member.endpoint},"
@@ -65,7 +64,6 @@ async def check_fence(
         warnings.append(_AUTH_WARNING)
     if not all(limits.quota for limits in fragile):
         warnings.append(_QUOTA_WARNING)
-    # Guard (HEADROOM_BYTES -> False): test_promotion_is_refused_if_a_put_could_lift_the_fence
     if any(headroom < _MIN_QUOTA_HEADROOM_BYTES for headroom in map(free_bytes, fragile)):
         raise StandbyError(
             "the source is within 32 MiB of its quota, and on etcd 3.5 a put that exceeds the quota"

@@ -216,7 +216,7 @@ class EventFollower:
             raise _SeedRequiredError(f"the source has compacted revision {last.number}") from None
         # A later event of the same revision may have created a deleted key again.
         is_deleted = all(each.create_revision == last.number for each in found)
-        # Guard (is_deleted) -> False): test_standby_compares_a_last_revision_that_is_large
+        # Safety: a restored source may have other data at the same revision.
         if not (list(found) == [kv] if kv.version else is_deleted):
             raise _differing_revision(last.number)
         return last.number + 1
@@ -275,14 +275,13 @@ class EventFollower:
         theirs = events[:_COMPARED_EVENTS]
         # A compaction at this revision may have removed the deletes on one side.
         is_own_complete = self._context.keyspace.compacted_revision < self._last.number
-        # Guard (theirs))) -> True): test_standby_compares_a_last_revision_that_only_deletes
         if not (is_own_complete and any(event.type == Event.DELETE for event in theirs)):
             own = _puts(own)
             theirs = _puts(theirs)
         # It may also have changed how many puts are among the first events.
         if max(len(events), len(self._last.events)) >= _COMPARED_EVENTS:
             own, theirs = own[: len(theirs)], theirs[: len(own)]
-        # Guard (False): test_standby_stops_when_etcd_was_restored
+        # Safety: a restored source may have other data at the same revision.
         if own != theirs:
             raise _differing_revision(self._last.number)
 

@@ -212,7 +212,7 @@ class WriteRouter:
             # The token was accepted before this member knew of the source's latest auth change.
             identify = request.caller.identify
             identity = identify() if identify else request.caller.identity
-            # Guard: test_forwarding_enforces_the_callers_current_permissions
+            # Safety: the primary sees only the standby's account, not the caller's.
             context.applied.check_permission(request.kind, identity, request.parsed)
         try:
             with monitor.writing_to(member):

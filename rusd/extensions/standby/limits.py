@@ -43,7 +43,6 @@ def free_bytes(limits: pb.Limits) -> float:
 
 
 def _require_headroom(name: str, limits: pb.Limits) -> None:
-    # Guard (False): test_promotion_is_refused_if_any_member_is_near_its_space_quota
     if 0 < _MAX_QUOTA_FRACTION * limits.quota < limits.size:
         raise SwitchoverError(
             f"{name} uses {limits.size} bytes of its quota of {limits.quota}, and would soon reject"
@@ -96,7 +95,6 @@ async def check_own_limits(context: StandbyContext, source: Observation) -> list
     if size < _MAX_PROBED_BYTES and await _accepts_bytes(source, size + 1):
         await context.wait_for_revision(source.revision, CALL_TIMEOUT_S)
         largest = await _largest_key_bytes(context.keyspace)
-        # Guard (False): test_promotion_compares_the_request_limits
         if largest > size:
             raise SwitchoverError(
                 f"{name} would reject an update of the largest key, which has {largest} bytes;"

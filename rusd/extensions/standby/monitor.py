@@ -42,7 +42,6 @@ def check_history(state: pb.State, revision: int, source: Observation) -> None:
     difference = ""
     if remote.cluster_id and remote.cluster_id != source.cluster_id:
         difference = f"its cluster ID is {source.cluster_id:x}, and was {remote.cluster_id:x}"
-    # Guard (and remote.incarnation != source.incarnation -> False): test_standby_stops_when_rusd_was_restored_to_the_same_data
     elif remote.incarnation and remote.incarnation != source.incarnation:
         difference = "it has been restored, forced or bootstrapped again"
     elif source.revision < revision:
@@ -258,7 +257,7 @@ class RemoteMonitor:
         auth enabled: then it stays readable by its users, as it does while the source is down.
         """
         own = self._context.auth_version
-        # Guard (own[1]) -> False): test_standby_without_credentials_closes_when_auth_is_enabled
+        # Safety: a standby must not serve with permissions that the primary has revoked.
         is_newer = self.auth_version > own or (self._is_rejected and not own[1])
         return self._context.role.is_standby and is_newer
 

@@ -77,7 +77,6 @@ async def promote(context: StandbyContext, monitor: RemoteMonitor) -> None:
     # 4. etcd's fence does not stop auth changes, and an operator can disarm it.
     final = await monitor.observe()
     _require_fence(state, final)
-    # Guard (alarms)) -> False): test_promotion_is_aborted_if_an_alarm_lifts_the_fence
     if final.has_fragile_fence and any(alarm.alarm == rpc.NOSPACE for alarm in final.alarms):
         raise SwitchoverError("the source has raised a NOSPACE alarm, which lifts the fence")
     if not final.revision == source.revision == keyspace.revision:
@@ -167,7 +166,6 @@ def _possibly_regranted_leases(context: StandbyContext, since: int) -> list[Leas
     leases = []
     for lease in context.applied.lessor:
         meta = keyspace.meta(next(iter(lease.keys))) if lease.keys else None
-        # Guard (since -> False): test_lease_that_is_granted_again_before_the_fence_has_its_new_ttl
         if meta is None or meta.mod_revision > since:
             leases.append(lease)
     return leases

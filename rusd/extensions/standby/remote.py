@@ -242,7 +242,7 @@ class RemoteMember:
             except StatusError as error:
                 if error.code != "UNIMPLEMENTED":
                     raise
-            # Guard: test_source_without_the_extension_is_not_taken_for_etcd
+            # Safety: rusd without the extension must not be fenced and followed as if it were etcd.
             await self._require_etcd()
             self._may_be_rusd = False
         auth_version = None

@@ -204,7 +204,6 @@ async def _find_deleted_keys(
                 raise _conflict(f"the key written at revision {revision} has another origin")
             if revision <= max(copied, compacted):
                 known.add(key)
-    # Guard (False): test_standby_stops_when_etcd_was_restored
     if differing:
         raise _conflict(f"the key written at revision {min(differing.values())} differs")
     deleted: list[bytes] = []

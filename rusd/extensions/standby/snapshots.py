@@ -138,7 +138,6 @@ def previous_copy_path(context: StandbyContext) -> Path:
     Only the operator deletes them: a compacted source cannot prove that it extends any of them.
     """
     path = _directory(context) / _PREVIOUS_COPY_PATTERN.replace("*", str(context.keyspace.revision))
-    # Guard (False): test_reseeding_never_deletes_a_previous_copy
     if len(set(previous_copies(context)) - {path}) >= _MAX_PREVIOUS_COPIES:
         raise StandbyError(
             f"{path.parent} has the copies from {_MAX_PREVIOUS_COPIES} earlier reseedings; move or"

@@ -141,7 +141,6 @@ class RenewalDetector:
                     self._record_readings(source, {lease: reading})
                     recent.add(lease)
                 elif reading.earliest > time + _MAX_CLOCK_DRIFT * abs(now - time):
-                    # Guard: test_promotion_is_refused_only_for_leases_that_are_renewed_on_etcd
                     renewed.add(lease)
                 elif now - time < _OBSERVATION_S:
                     recent.add(lease)
@@ -222,13 +221,12 @@ async def hold_inherited_leases(context: StandbyContext, monitor: RemoteMonitor)
                 found = await member.describe_leases(due)
                 silent_since = inf
                 for lease in (held[x] for x in due):
-                    # Guard (and found[lease.id].TTL >= 0 -> False): test_lease_expires_only_once_it_has_on_the_fenced_etcd
+                    # Safety: its holder may still be renewing it on the fenced etcd.
                     if lease.id in found and found[lease.id].TTL >= 0:
                         lease.expires_at = max(lease.expires_at, now() + found[lease.id].TTL)
                     else:
                         held.pop(lease.id).holds -= 1
             silent_s = now() - silent_since
-            # Guard (silent_s -> True): test_lease_expires_only_once_it_has_on_the_fenced_etcd
             for lease in [x for x in held.values() if x.ttl < silent_s or x.id not in lessor]:
                 held.pop(lease.id).holds -= 1
             await asyncio.sleep(POLL_INTERVAL_S)

@@ -74,7 +74,7 @@ def needs_passwords_first(context: StandbyContext, monitor: RemoteMonitor) -> bo
     own_revision, was_enabled = context.auth_version
     revision, is_enabled = monitor.auth_version
     hashes_revision = context.role.state.outdated_passwords_revision or own_revision
-    # Guard (revision) -> False): test_standby_does_not_enable_auth_without_roots_password
+    # Safety: enabling authentication without the passwords would lock out root.
     return is_enabled and not was_enabled and hashes_revision < revision
 
 
@@ -123,7 +123,6 @@ def check_change_under_fence(
     """
     has_begun_promotion = before.phase == pb.PROMOTING or context.role.state.fence != before.fence
     was_fenced = has_begun_promotion or source.corrupt_alarms
-    # Guard (False): test_change_of_users_under_the_fence_of_etcd35_is_not_copied
     if source.has_fragile_fence and context.auth_version[1] and was_fenced:
         raise HistoryConflictError(
             "the source's users or roles have changed during a promotion, when etcd 3.5 lets any"
@@ -154,7 +153,6 @@ async def log_in_to_primary(
     """Implements `RoleAvailability.log_in_to_primary`."""
     store = context.applied.auth_store
     if (member := _source_for_logins(context, monitor)) is None:
-        # Guard (True): test_only_root_logs_in_with_outdated_passwords_and_no_source
         if store.is_root(store.identity(name)):
             return None  # an operator must be able to promote a standby whose source is lost
         raise ReadTimeoutError
@@ -173,12 +171,12 @@ def accepts_token(
     context: StandbyContext, monitor: RemoteMonitor, login: AuthIdentity, path: bytes
 ) -> bool:
     """Implements `RoleAvailability.accepts_token`."""
-    # Guard (True): test_token_from_before_a_password_change_forwards_nothing
+    # Safety: an older token may come from a password that has been changed.
     if login.revision >= _newest_revision(context, monitor):
         return True
     if path == methods.KEEP_ALIVE.path.encode():
         return True  # a change to another user must not cost this one its locks
     # As in `log_in_to_primary`. Such a member forwards nothing.
     is_cut_off = _source_for_logins(context, monitor) is None
-    # Guard (is_cut_off -> True): test_root_login_without_the_source_is_not_trusted_once_it_returns
+    # Safety: the source has not checked this login, so it counts only while the source is down.
     return is_cut_off and context.applied.auth_store.is_root(login)

@@ -214,7 +214,6 @@ class Verifier:
             their_revision = theirs.header.revision
             next_request_at = self._now() + min(_PAUSE_PER_BUSY_S * busy_s, _MAX_PAUSE_S)
             for mine, found in zip_longest(own.kvs, theirs.kvs):
-                # Guard (False): test_mismatch_stops_the_standby_and_blocks_promotion
                 if mine != found:
                     written = min(filter(None, (mine, found)), key=lambda kv: kv.key).mod_revision
                     raise HistoryConflictError(

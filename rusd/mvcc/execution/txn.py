@@ -329,7 +329,7 @@ def check_branch(keyspace: Keyspace, branch: TxnBranch) -> None:
     do not execute the range.
     """
     _check_puts(keyspace, branch, 0)
-    # Guard: test_unreadable_revision_rejects_its_transaction_on_every_member
+    # Safety: all members must reject it alike, even those that build no response.
     _check_ranges(keyspace, branch)
 
 
@@ -381,7 +381,7 @@ def check_prefix_quotas(keyspace: Keyspace, branch: TxnBranch) -> Steps[None]:
     last = b""
     for request in sorted(deletes, key=operator.attrgetter("key")):
         for number, key in enumerate(keys_in(keyspace.state, request), 1):
-            # Guard: test_quota_rejects_every_form_of_write_atomically, test_key_that_is_shrunk_and_then_deleted_is_not_freed_twice
+            # Safety: a key that is freed twice would let the transaction exceed the quota.
             if key > last and key not in sizes:
                 quotas.predict(changes, key, 0)
                 last = key

@@ -69,7 +69,7 @@ def apply_txn(keyspace: Keyspace, plan: TxnPlan) -> WriteOutcome:
     size = _stored_bytes(keyspace, plan.value_scans) if plan.value_scans else 0
     if size > rules.MAX_SMALL_TXN_SCANNED_BYTES:
         return _execute(keyspace, plan, is_large=True)
-    # Guard (False): test_replay_from_any_step_writes_the_same_rows
+    # Safety: a replay after a crash must split the entry into the same batches.
     if not keyspace.has_room_for(key_count):
         return in_next_batch(partial(apply_small_txn, keyspace, plan))
     size_as_keys = (

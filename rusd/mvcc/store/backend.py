@@ -201,7 +201,7 @@ def _iterate_forward(
     while (key := read_key()) is not None:
         yield key, read_value()
         advance()
-    # Guard: test_member_survives_the_faults_of_past_bugs[scan]
+    # Safety: a read error looks like the end of the rows.
     _raise_if_cursor_failed(cursor)
 
 

@@ -28,7 +28,6 @@ def verify_backend(backend: Backend, lease_count: int) -> None:
     """Raises `CorruptBackendError` unless the events result in the live keys, and those and the
     leases match the totals.
     """
-    # Guard: backup/test_export_worker.py
     if mismatch := totals_mismatch(backend, count_totals(backend, lease_count)):
         raise CorruptBackendError(f"the database is corrupt: {mismatch}")
     if not are_events_linked(backend) and next(mismatched_keys(backend), None) is not None:
@@ -77,7 +76,6 @@ def are_events_linked(backend: Backend) -> bool:
                 balance ^= hash(replaced)
     for _, meta in scan(backend.latest, b"", None):
         balance ^= hash(meta[:REVISION_BYTES])
-    # Guard: backup/test_export_worker.py
     return not balance
 
 

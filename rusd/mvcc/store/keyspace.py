@@ -149,7 +149,6 @@ class LeaseIndex(Protocol):
 
 
 def _attach_stored(leases: LeaseIndex, lease: int, key: bytes) -> None:
-    # Guard: test_recovery_reports_a_lost_state_row_as_corruption
     if lease not in leases:
         raise CorruptBackendError(f"the database is corrupt: a key's lease {lease:x} is missing")
     leases.attach(lease, key)

@@ -97,7 +97,7 @@ class ResponseBudget:
         if len(part) > self.remaining_bytes:
             raise ResponseTooLargeError
         self.remaining_bytes -= len(part)
-        # Guard: test_large_response_is_dropped_and_its_write_is_applied
+        # Safety: many responses of one entry could together exhaust the memory.
         self._entry_remaining_bytes -= len(part)
         return part
 

@@ -243,7 +243,7 @@ class KeyspaceState:
     def cache_event(self, key: bytes, row: bytes, event: bytes) -> None:
         """Caches `event`, read earlier from the events table's `row`, unless `key` has changed."""
         meta = self.index.get(key)
-        # Guard: test_prefetch_discards_values_that_changed
+        # Safety: the key may have changed since the prefetch read it.
         if meta is not None and meta.startswith(row):
             self._cache_kv(key, event[REVISION_BYTES:])
 
@@ -302,7 +302,6 @@ class KeyspaceState:
                 self._cache_kv(key, encoded_kv)
 
     def _cache_kv(self, key: bytes, encoded_kv: bytes) -> None:
-        # Guard (except changed_keys -> True; full() -> True): test_compare_of_values_does_not_keep_them
         if self.pending.changed_keys and self._is_young_cache_full():
             return  # it cannot rotate now, and a transaction may read any number of values
         self.young_cache[key] = encoded_kv

@@ -330,7 +330,6 @@ class WatchHub:
         """
         waiters = self._broadcast_waiters
         self._broadcast_waiters = {}
-        # Guard: watch/test_hub.py
         self.notify()  # the snapshot may have interrupted an entry
         while self._broadcast is not None or self._queued_txns:
             # The new backend may no longer have these events.
@@ -391,7 +390,7 @@ class WatchHub:
         else:
             # Until this batch is loaded, unsynced watchers read its events from the backend.
             self._event_history.clear()
-            # Guard (CHANGES -> False): test_puts_that_keep_values_take_bounded_memory_and_reach_watchers
+            # Safety: watchers must read discarded events from the disk, or they would miss them.
             if any(changes is DISCARDED_CHANGES for _, changes in transactions):
                 delivery = self._mark_all_unsynced(oldest_revision(transactions))
             else:

@@ -302,7 +302,7 @@ class LeadershipPolicy:
         """
         raw = self._replica.raw
         delay_s = self._links.local_delay_s
-        # Guard (-> seconds): test_busy_event_loops_move_no_leader
+        # Safety: this member's own busy event loop must not pass for a slow link.
         links = {x: max(0.0, seconds - delay_s) for x, seconds in self._links.round_trips_s.items()}
         if self._links.is_commit_stalled:
             for member, progress in raw.progress().items():
@@ -353,7 +353,7 @@ class LeadershipPolicy:
         intended = tenure.intent and tenure.intent.reason
         # A vote needs an fsync. A leader that serves only reads is better than none.
         electors = [x for x, each in latest.items() if DISK_PROBLEMS.isdisjoint(each.problems)]
-        # Guard (False): test_leader_with_stalled_disk_stays_if_election_needs_its_vote
+        # Safety: stepping down would leave the cluster without a leader.
         if 2 * len(electors) <= len(voters):
             return None
         # The trial for one stalled link may reveal that the leader's idle links fail too.
@@ -367,7 +367,6 @@ class LeadershipPolicy:
         )
         choices = []
         for member, report in candidates.items():
-            # Guard (divergences_by_member -> False): test_leader_with_urgent_problem_avoids_diverged_voter
             if member not in voters or member in receivers or member in raw.divergences_by_member:
                 continue
             fitness = assess(member, latest, voters)
@@ -376,13 +375,9 @@ class LeadershipPolicy:
                 before = assess(member, {member: report, **polled}, voters)
                 fitness = replace(fitness, stalled_links=before.stalled_links)
             reason = reason_to_prefer(fitness, own)
-            # Guard (is_in_cooldown -> False): test_move_leader_is_undone_only_by_priority_after_cooldown
-            # Guard (is_lagging -> False): test_priority_waits_for_lagging_voter
-            # Guard (receivers -> False): test_priority_waits_for_snapshot_in_progress
             must_wait = report.is_in_cooldown or report.is_lagging or receivers or has_catch_up
             is_relapse = report.yielded_for == reason != TransferReason.NO_PROGRESS
-            # Guard (latent_problems -> False): test_leader_with_slow_disk_yields_only_to_a_fast_one
-            # Guard (is_relapse -> False): test_urgent_problem_of_every_leader_does_not_rotate_leadership
+            # Safety: a problem that every member has would rotate the leadership forever.
             is_futile = is_relapse or reason in report.latent_problems
             if reason is not None and not is_futile and (reason.is_urgent or not must_wait):
                 drawbacks = report.yielded_for == reason, report.is_lagging, fitness.rank
@@ -412,7 +407,6 @@ class LeadershipPolicy:
     async def _survey(self, tenure: _Tenure, reason: TransferReason) -> dict[int, FitnessReport]:
         """Returns new reports, or none if the leader's links carry more than a trial can test."""
         request = FitnessRequest()
-        # Guard (False): test_leader_stays_if_all_links_are_alike
         if _RULES[reason].needs_trial:
             request.trial_bytes = max(MIN_TRIAL_BYTES, self._bytes_per_s_to_beat(tenure, reason))
             if request.trial_bytes > MAX_TRIAL_BYTES:
@@ -440,7 +434,6 @@ class LeadershipPolicy:
                     rates.append((new.outbound_bytes - old.outbound_bytes) / seconds)
                 if blames_all or own_id not in report.round_trips_s:
                     rates.append((new.inbound_bytes - old.inbound_bytes) / seconds)
-        # Guard (int(max(rates)) -> 0): test_leader_stays_if_all_links_are_alike
         return int(max(rates))
 
     async def _yield_to(self, target: int, reason: TransferReason) -> None:

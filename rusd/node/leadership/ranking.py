@@ -85,7 +85,6 @@ def assess(member: int, reports: Mapping[int, FitnessReport], voters: Sequence[i
 
 def reason_to_prefer(candidate: Fitness, leader: Fitness) -> TransferReason | None:
     """Returns why `candidate` would be a better leader, or None if it would not."""
-    # Guard: leadership/test_ranking.py
     if candidate.problems & _DISQUALIFYING:
         return None
     for reason in TransferReason:

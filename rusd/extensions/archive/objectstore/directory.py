@@ -171,7 +171,7 @@ class DirectoryStore:
                         os.mkdir(part, 0o700, dir_fd=directory)
                     # Also if it exists: its creator may not have synced it yet.
                     syscalls.sync(directory)
-                # Guard (NOFOLLOW -> os.O_RDONLY | os.O_DIRECTORY): test_special_files_and_links_are_not_objects
+                # Safety: a symbolic link could lead out of the archive.
                 flags = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
                 parent = directory
                 directory = os.open(part, flags, dir_fd=directory)
@@ -251,7 +251,7 @@ class DirectoryStore:
         """
         for path in list_directory(self._root, _TEMPORARY_PREFIX + "*"):
             with suppress(OSError):
-                # Guard: test_only_stale_temporary_files_are_removed
+                # Safety: a recent file may belong to a write in progress.
                 if path.lstat().st_mtime < now - _STALE_TEMPORARY_FILE_AGE_S:
                     path.unlink()
 
@@ -323,5 +323,5 @@ def _move_if_absent(temporary: Path, directory: int, leaf: str) -> None:
     except FileNotFoundError:
         _rename(temporary, directory, leaf)
     else:
-        # Guard: test_create_without_hard_links
+        # Safety: an object is never overwritten.
         raise FileExistsError

@@ -223,13 +223,13 @@ class S3Store:
         exists = ObjectExistsError(f"s3://{self._location.bucket}/{key} already exists")
         with suppress(S3RejectedError):  # if the cause is not absence, the PUT reports it
             self._http.call(BucketRequest("HEAD", key))
-            # Guard: test_store_that_rejects_or_ignores_conditions
+            # Safety: some stores ignore the condition, and would overwrite the object.
             raise exists
         self._calls.check_open()
         if self._has_conditional_put:
             try:
                 self._http.call(
-                    # Guard (key, body=data)): test_condition_catches_what_the_existence_check_misses
+                    # Another writer may have created the object since the check.
                     BucketRequest("PUT", key, headers={"If-None-Match": "*"}, body=data)
                 )
                 return
@@ -285,7 +285,7 @@ class S3Store:
         except S3RejectedError:
             with suppress(S3RejectedError):  # an earlier attempt may have succeeded
                 headers = self._call(BucketRequest("HEAD", upload.key), retry_s)
-                # Guard (True): test_upload_survives_a_lost_completion
+                # Safety: the object may be another writer's.
                 if headers.get(_UPLOAD_MARKER) == upload.marker:
                     return
             raise
@@ -311,9 +311,8 @@ class S3Store:
                 started = datetime.fromisoformat(entry.findtext("Initiated", "")).timestamp()
                 age_s = parsedate_to_datetime(headers["Date"]).timestamp() - started
             if (
-                # Guard (True): test_only_old_uploads_in_the_same_directory_are_aborted
+                # Safety: other uploads may be in progress, or belong to another application.
                 age_s > _ABANDONED_UPLOAD_AGE_S
-                # Guard (True): test_only_old_uploads_in_the_same_directory_are_aborted
                 and other.key[: other.key.rfind("/") + 1] == directory
             ):
                 with suppress(S3RejectedError):

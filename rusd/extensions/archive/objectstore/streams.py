@@ -106,7 +106,6 @@ class _ResumingDownload:
 
     def _resume(self) -> Generator[bytes, None, None]:
         download = self._request(self._offset)
-        # Guard (_first.version -> False): test_download_does_not_mix_versions
         if not download.version or download.version != self._first.version:
             raise StoreError(f"{self._name} was replaced while it was being read; try again")
         return download.chunks
