@@ -20,7 +20,12 @@ from rusd import is_compiled
 from rusd.extensions import EXTENSIONS
 from rusd.runtime.fd_limit import raise_limit
 from tests.support.members import Member, running_member, rusd_command
-from tests.support.requirements import QUICK_RUN_VARIABLE, forbid_in_quick_run, skip_or_fail
+from tests.support.requirements import (
+    JOB_RUN_VARIABLE,
+    QUICK_RUN_VARIABLE,
+    forbid_in_quick_run,
+    skip_or_fail,
+)
 
 _TESTS: Final = Path(__file__).parent
 _QUICK_DIRECTORIES: Final = (_TESTS / "unit", _TESTS / "sim")
@@ -30,6 +35,7 @@ _QUICK_MARKERS: Final = "not (medium or slow or soak)"
 _FETCHING_FIXTURES: Final = {"etcd_programs", "etcd37_command", "helm"}
 _NO_EXTENSIONS: Final = "the extensions have been deleted"
 _LOOPBACK: Final = "localhost,127.0.0.1,127.0.0.0/8,::1"
+_IS_JOB: Final = bool(os.environ.pop(JOB_RUN_VARIABLE, None))  # not for workers or nested runs
 _MAX_WORKERS: Final = 12
 """Each worker reserves one of the 16 port ranges of `free_ports`."""
 
@@ -142,6 +148,14 @@ def pytest_collection_finish() -> None:
     """Keeps the garbage collector from walking all modules in each of many tests."""
     gc.collect()
     gc.freeze()
+
+
+def pytest_sessionfinish(session: pytest.Session) -> None:
+    """Fails a job in which no test has passed."""
+    reporter = session.config.pluginmanager.get_plugin("terminalreporter")
+    if _IS_JOB and reporter and not (session.exitstatus or reporter.stats.get("passed")):
+        reporter.write_line("\nFAILED: every test was skipped")
+        session.exitstatus = pytest.ExitCode.NO_TESTS_COLLECTED
 
 
 @pytest.fixture(scope="session", autouse=True)

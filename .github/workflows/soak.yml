@@ -16,21 +16,33 @@ jobs:
         jobs:
           - sim
           - spec core fuzz kills
-          - disk-faults environments
+          - disk-faults/quarantine disk-faults/quarantine-wal-dir
+          - >-
+            disk-faults/apply disk-faults/archive disk-faults/archive-restore disk-faults/backup disk-faults/bootstrap
+            disk-faults/compaction disk-faults/defragmentation disk-faults/lists disk-faults/restore disk-faults/scrub
+            disk-faults/snapshot-install disk-faults/snapshot-send disk-faults/startup disk-faults/wal-rotation disk-faults/watch
           - all-features client-faults
           - tests
           - mutations load client-versions wheel
-          - compat
-          - robustness suites
+          - compat/kv compat/3.5
+          - compat/auth
+          - compat/jwt
+          - compat/any
+          - robustness suites environments
     runs-on: ubuntu-24.04
-    timeout-minutes: 300
+    timeout-minutes: 360
     container:
       image: golang:bookworm
       options: --privileged --init  # some tests create namespaces and mount file systems
-    env:  # shorter than a release's runs, and within a runner's disk
-      CHAOS_MB: 50
-      FAULTS_ARGS: --minutes=5
-      SOAK_RUNS: 10
+    env:  # longer than a release's runs (docs/testing.md)
+      CALLS: 1000000
+      CHAOS_MB: 50  # within a runner's disk
+      CHAOS_MINUTES: 60
+      COMPAT_RUNS: 100
+      FAULT_POINTS: 1000000  # all
+      KILLS: 300
+      MINUTES: 10
+      SOAK_RUNS: 100
     steps:
       - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8  # v5.0.0
       - run: .github/prepare-container && .ci/run install

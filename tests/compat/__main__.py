@@ -37,7 +37,7 @@ def main() -> int:
     parser.add_argument("--shrink", action=argparse.BooleanOptionalAction, default=True)
     args = parser.parse_args()
     kind = RUN_KINDS[args.kind]
-    fetch = [str(Path(__file__).parent.with_name("fetch-etcd")), *kind.etcd_version.split()]
+    fetch = [str(Path(__file__).parent.with_name("fetch-etcd")), kind.etcd_version]
     programs = subprocess.run(fetch, check=True, capture_output=True, text=True).stdout.strip()
     etcd = (f"{programs}/etcd",)
     subject = etcd if args.subject == "etcd" else rusd_command()
@@ -61,7 +61,7 @@ def main() -> int:
         started = time.monotonic()
         try:
             with ExitStack() as stack:
-                run_seed(*start_servers(stack), seed, args.steps, kind)
+                compared = run_seed(*start_servers(stack), seed, args.steps, kind)
         except RunFailedError as error:
             print(error, flush=True)
             if args.shrink:
@@ -70,8 +70,8 @@ def main() -> int:
                 print("which gives:", replay(steps))
             return 1
         seconds = time.monotonic() - started
-        print(f"seed {seed}: {args.steps} steps equal, {seconds:.1f} s", flush=True)
-    return 0
+        print(f"seed {seed}: {compared} steps equal, {seconds:.1f} s", flush=True)
+    return 0 if args.runs > 0 else 1
 
 
 sys.exit(main())

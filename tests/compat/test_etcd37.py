@@ -1,4 +1,4 @@
-"""Compares features that the packaged etcd lacks with etcd 3.7, which is built with Go."""
+"""Compares the features that etcd 3.5 lacks with etcd 3.7."""
 
 import random
 from collections.abc import Sequence
@@ -12,13 +12,9 @@ from rusd.pb import rpc_pb2 as rpc
 from tests.conftest import StartMember
 from tests.support.compat.etcd37 import Etcd37Client
 from tests.support.compat.pair import assert_same
-from tests.support.compat.side_by_side import REFERENCE_FLAGS, RUN_KINDS, run_seed
+from tests.support.compat.side_by_side import REFERENCE_FLAGS
 
 pytestmark = pytest.mark.timeout(900)  # the first run may have to build etcd
-
-SEEDS = (8,)
-"""`make soak` runs many more seeds."""
-STEP_COUNT = 500
 
 
 @pytest.fixture
@@ -28,19 +24,6 @@ def clients(
     """Clients of a fresh etcd 3.7 and of a fresh server under test."""
     members = start_member(etcd37_command, *REFERENCE_FLAGS), start_member(subject_command)
     return [Etcd37Client(member.channel()) for member in members]
-
-
-@pytest.mark.parametrize("seed", SEEDS)
-def test_random_calls_match_etcd37(
-    seed: int,
-    etcd37_command: Sequence[str],
-    subject_command: Sequence[str],
-    start_member: StartMember,
-) -> None:
-    """Runs the usual differential steps, with most Range calls as RangeStream."""
-    members = start_member(etcd37_command, *REFERENCE_FLAGS), start_member(subject_command)
-    reference, subject = (member.channel() for member in members)
-    run_seed(reference, subject, seed, STEP_COUNT, RUN_KINDS["newer"])
 
 
 def assert_same_result(

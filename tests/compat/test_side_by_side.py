@@ -2,7 +2,8 @@
 
 `python -m tests.compat --kind KIND --seed N --steps N --runs N` runs longer tests and shrinks
 failures. Kind `kv` covers keys, leases and watches. `auth` and `jwt` add users whose permissions
-change, with simple tokens or JWTs. `any` fuzzes the whole API.
+change, with simple tokens or JWTs. `any` fuzzes the whole API. These use etcd 3.7, and `3.5`
+repeats `kv` on that version.
 """
 
 from collections.abc import Sequence
@@ -18,6 +19,7 @@ from tests.fuzz.calls import FuzzCall
 from tests.fuzz.differential import FuzzPair
 from tests.support.compat.auth_steps import ROOT, UserCall, UserLogin, setup_steps
 from tests.support.compat.client import RESPONSE_TIMEOUT_S
+from tests.support.compat.pair import DifferenceError
 from tests.support.compat.side_by_side import (
     AUTH_RUN,
     REFERENCE_FLAGS,
@@ -25,13 +27,15 @@ from tests.support.compat.side_by_side import (
     find_difference,
     run_seed,
 )
+from tests.support.compat.steps import CallStep
 from tests.support.methods import UNARY_METHODS, WATCH_METHOD
 
 
 @pytest.mark.parametrize(
     ("kind", "seed", "steps"),
     [
-        ("kv", 659819707, 1500),
+        ("kv", 8, 500),
+        ("3.5", 659819707, 1500),
         ("auth", 1, 800),
         pytest.param("jwt", 1, 800, marks=pytest.mark.soak),
         ("any", 1, 500),
@@ -42,15 +46,32 @@ def test_random_calls_match_etcd(
     seed: int,
     steps: int,
     etcd_command: Sequence[str],
+    etcd37_command: Sequence[str],
     subject_command: Sequence[str],
     start_member: StartMember,
     tmp_path: Path,
 ) -> None:
     """Both servers start empty. Every response and every watcher's events must be equal."""
     flags = RUN_KINDS[kind].flags(tmp_path)
-    reference = start_member(etcd_command, *REFERENCE_FLAGS, *flags)
+    command = {"3.5": etcd_command, "3.7": etcd37_command}[RUN_KINDS[kind].etcd_version]
+    reference = start_member(command, *REFERENCE_FLAGS, *flags)
     subject = start_member(subject_command, *flags)
     run_seed(reference.channel(), subject.channel(), seed, steps, RUN_KINDS[kind])
+
+
+@pytest.mark.parametrize("kind", ["kv", "auth", "any"])
+def test_equal_connection_errors_are_a_failure(
+    kind: str, etcd37_command: Sequence[str], start_member: StartMember
+) -> None:
+    member = start_member(etcd37_command)
+    read = rpc.RangeRequest(key=b"a")
+    step = {"kv": CallStep("Range", read), "auth": UserCall(ROOT, read), "any": _unary(read)}[kind]
+    pair = RUN_KINDS[kind].make_runner(member.channel(), member.channel(), RESPONSE_TIMEOUT_S)
+    with closing(pair):
+        pair.run(step)
+        member.kill()
+        with pytest.raises(DifferenceError, match="the reference is down"):
+            pair.run(step)
 
 
 def _unary(request: Message) -> FuzzCall:
@@ -92,11 +113,11 @@ def test_fuzzing_skips_only_documented_differences(
     setup: list[FuzzCall],
     different: FuzzCall,
     similar: FuzzCall,
-    etcd_command: Sequence[str],
+    etcd37_command: Sequence[str],
     subject_command: Sequence[str],
     start_member: StartMember,
 ) -> None:
-    reference, subject = start_member(etcd_command), start_member(subject_command)
+    reference, subject = start_member(etcd37_command), start_member(subject_command)
     with closing(FuzzPair(reference.channel(), subject.channel(), RESPONSE_TIMEOUT_S)) as pair:
         for call in (*setup, similar):
             assert not pair.skip_reason(call)
@@ -105,7 +126,7 @@ def test_fuzzing_skips_only_documented_differences(
 
 
 def test_reads_with_an_outdated_jwt_differ_only_as_documented(
-    etcd_command: Sequence[str],
+    etcd37_command: Sequence[str],
     subject_command: Sequence[str],
     start_member: StartMember,
     tmp_path: Path,
@@ -117,12 +138,12 @@ def test_reads_with_an_outdated_jwt_differ_only_as_documented(
     for txn in (rpc.TxnRequest(), read):
         nested = rpc.TxnRequest(failure=[{"request_txn": txn}])
         steps += [UserCall("ann", txn), UserCall("ann", nested)]
-    reference, subject = start_member(etcd_command, *flags), start_member(subject_command, *flags)
+    reference, subject = start_member(etcd37_command, *flags), start_member(subject_command, *flags)
     assert not find_difference(reference.channel(), subject.channel(), steps, kind)
 
 
 def test_login_with_replaced_password_matches_etcd(
-    etcd_command: Sequence[str],
+    etcd37_command: Sequence[str],
     subject_command: Sequence[str],
     start_member: StartMember,
     tmp_path: Path,
@@ -142,6 +163,6 @@ def test_login_with_replaced_password_matches_etcd(
     attempt = [*(UserCall(ROOT, each) for each in requests), UserLogin("eve", "old")]
     steps = [*setup_steps(), *attempt * 5]  # a periodic commit can hide the stale entry
     flags = AUTH_RUN.flags(tmp_path)
-    reference = start_member(etcd_command, *REFERENCE_FLAGS, *flags)
+    reference = start_member(etcd37_command, *REFERENCE_FLAGS, *flags)
     subject = start_member(subject_command, *flags)
     assert not find_difference(reference.channel(), subject.channel(), steps, AUTH_RUN)

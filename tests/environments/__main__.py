@@ -14,7 +14,7 @@ from pathlib import Path
 import click
 
 from tests.environments.combinations import Combination, all_combinations
-from tests.environments.runner import compare
+from tests.environments.runner import Comparison, compare
 
 
 @click.command(help=__doc__)
@@ -25,7 +25,7 @@ def main(names: tuple[str, ...], jobs: int) -> None:
     etcd = f"{subprocess.check_output([fetch, '3.7'], text=True).strip()}/etcd"
     combinations = [Combination(*each.split(",")) for each in names] or all_combinations()
 
-    def differs(combination: Combination) -> bool:
+    def run(combination: Combination) -> Comparison:
         directory = Path(tempfile.mkdtemp(prefix="rusd-environment-"))
         result = compare(combination, etcd, directory)
         print(f"{combination}: etcd {result.etcd}; rusd {result.rusd}", flush=True)
@@ -33,12 +33,16 @@ def main(names: tuple[str, ...], jobs: int) -> None:
             print(f"  DIFFERS: {'; '.join(differences)}; see {directory}", flush=True)
         else:
             shutil.rmtree(directory)
-        return bool(differences)
+        return result
 
     with ThreadPoolExecutor(jobs) as threads:
-        failures = sum(threads.map(differs, combinations))
-    print(f"{failures} of {len(combinations)} combinations differ")
-    sys.exit(bool(failures))
+        results = list(threads.map(run, combinations))
+    failures = sum(bool(each.differences()) for each in results)
+    compared = sum(len(each.etcd) for each in results)
+    print(
+        f"{failures} of {len(combinations)} combinations differ; etcd served {compared} operations"
+    )
+    sys.exit(bool(failures) or not compared)
 
 
 if __name__ == "__main__":

@@ -1,5 +1,6 @@
 """Fails each file system call of the given scenarios, or of all: `python -m tests.faults`."""
 
+import math
 import os
 import sys
 import time
@@ -33,24 +34,32 @@ def main(
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     selection = Selection(seed, only, sample, 60 * minutes, max_violations)
     # A whole scenario takes up to five hours in one process, most of it waiting.
-    count = jobs if selection == Selection(seed) else 1
-    shards = [replace(selection, shard=index, shard_count=count) for index in range(count)]
+    count = jobs if selection == Selection(seed, limit=sample) else 1
+    limit = None if sample is None else math.ceil(sample / count)
+    shards = [
+        replace(selection, limit=limit, shard=index, shard_count=count) for index in range(count)
+    ]
+    injected = dict.fromkeys(scenarios or SCENARIOS, 0)
     has_failed = False
     with ProcessPoolExecutor(jobs, max_tasks_per_child=1) as pool:
         runs = {
-            pool.submit(explore, name, each): f"{name} ({each.shard + 1}/{count})"
-            for name in scenarios or SCENARIOS
+            pool.submit(explore, name, each): (name, each.shard + 1)
+            for name in injected
             for each in shards
         }
         for run in as_completed(runs):
             report = run.result()
+            name, shard = runs[run]
+            injected[name] += report.tried - report.unreached
             print(
-                f"{runs[run]}: {report.calls} calls; tried {report.tried} of {report.points} "
-                f"points, {report.unreached} not reached; {report.violations} violations",
+                f"{name} ({shard}/{count}): {report.calls} calls; tried {report.tried} of "
+                f"{report.points} points, {report.unreached} not reached; "
+                f"{report.violations} violations",
                 flush=True,
             )
             has_failed |= bool(report.violations)
-    sys.exit(has_failed)
+    print(f"injected faults: {injected}")
+    sys.exit(has_failed or not any(injected.values()))
 
 
 if __name__ == "__main__":

@@ -49,8 +49,9 @@ def main() -> int:
         for outcome, count in sorted(response_counts.items()):
             print(f"{count:9} {outcome}")
     seconds = time.monotonic() - start_time
-    print(f"{args.calls} calls without a failure, {args.calls / seconds:.0f} per second")
-    return 0
+    served = sum(count for outcome, count in response_counts.items() if outcome.endswith("OK"))
+    print(f"{args.calls} calls without a failure in {seconds:.0f} s; {served} returned OK")
+    return 0 if served else 1
 
 
 sys.exit(main())

@@ -19,8 +19,9 @@ from rusd.pb.auth_pb2 import Permission
 from rusd.pb.election_pb2 import CampaignRequest, ProclaimRequest, ResignRequest
 from tests.fuzz.calls import CallGenerator, FuzzCall, GrpcMethod, ValuePool, abbreviate_message
 from tests.support.compat import steps
-from tests.support.compat.client import WatchRecorder, normalize_response
-from tests.support.compat.pair import DifferenceError, ReferenceCrashedError, assert_same
+from tests.support.compat.client import CallResult, WatchRecorder, normalize_response
+from tests.support.compat.etcd37 import drop_known_differences
+from tests.support.compat.pair import DifferenceError, assert_same
 from tests.support.compat.steps import KEYS, LONG_TTL_S, txn_operations
 from tests.support.methods import METHODS, UNARY_METHODS, WATCH_METHOD
 
@@ -38,9 +39,8 @@ _SENTINEL_WATCH_ID: Final = 99_999
 """ID of a sentinel watcher that is created last. All responses up to its own are compared."""
 
 _EXCLUDED_METHODS: Final = {
-    "RangeStream": "not in etcd 3.5",
+    "RangeStream": "the messages are split differently; `tests.compat --kind kv` merges them",
     "Downgrade": "depends on the server version, which differs",
-    "AuthStatus": "open to all clients since 3.6",
     "AuthEnable": "later calls would need tokens; `tests.compat --kind auth` covers it",
     "Snapshot": "the files differ byte for byte; the backup tests read both",
 }
@@ -72,7 +72,7 @@ class FuzzClient:
         sent = iter(call.messages) if method.streams_requests else call.messages[0]
         if method.streams_responses:
             return partial(_stream_result, stub(sent, timeout=seconds))
-        return partial(_unary_result, stub.future(sent, timeout=seconds))
+        return partial(_unary_result, call.messages[0], stub.future(sent, timeout=seconds))
 
     def count_keys(self) -> rpc.RangeResponse:
         """Counts all keys. The response also carries the current revision."""
@@ -92,20 +92,22 @@ class FuzzClient:
             return []
 
 
-def _format_error(error: grpc.RpcError) -> str:
+def _error_result(error: grpc.RpcError) -> CallResult:
     details = error.details()
     if details == MEMBER_EXIST.message:
         # etcd returns this error for the same URLs within one second, because it derives member IDs
         # from the URLs and the time.
         details = PEER_URL_EXIST.message
-    return f"{error.code().name}: {details}"
+    return CallResult(None, error.code().name, details)
 
 
-def _unary_result(future: grpc.Future) -> str:
+def _unary_result(request: Message, future: grpc.Future) -> str:
     try:
-        return _format_response(future.result())
+        result = CallResult(future.result())
     except grpc.RpcError as error:
-        return _format_error(error)
+        result = _error_result(error)
+    result = drop_known_differences(result, request)
+    return str(result) if result.response is None else _format_response(result.response)
 
 
 def _stream_result(responses: Iterator[Message]) -> str:
@@ -114,7 +116,7 @@ def _stream_result(responses: Iterator[Message]) -> str:
     try:
         lines.extend(_format_response(response) for response in responses)
     except grpc.RpcError as error:
-        return " ".join((*sorted(lines), _format_error(error)))
+        return " ".join((*sorted(lines), str(_error_result(error))))
     return " ".join(sorted(lines))
 
 
@@ -156,7 +158,7 @@ def _format_response(response: Message) -> str:
 
 
 def call_skip_reason(call: FuzzCall) -> str:
-    """Returns why a call must be skipped, or "" if it can be compared with etcd 3.5."""
+    """Returns why a call must be skipped, or "" if it can be compared with etcd."""
     request = call.messages[0]
     if reason := _exclusion_reason(call.method):
         return reason
@@ -174,8 +176,6 @@ def call_skip_reason(call: FuzzCall) -> str:
             is_unknown = request.action == request.ACTIVATE and not 0 <= request.alarm <= 2
             if is_unknown or not 0 <= request.action <= 2:
                 return "crashes etcd"
-        case rpc.AuthRoleGetRequest(role="root"):
-            return "reported with permission for all keys since 3.6"
     return steps.request_skip_reason(request)
 
 
@@ -194,6 +194,7 @@ class FuzzPair:
         self._timeout_s = seconds
         self._pool = ValuePool(members=(1, 2), keys=KEYS, ttls=(LONG_TTL_S, LONG_TTL_S + 1))
         self._compared_count = 0
+        self.skipped_count = 0
         self._compaction_revisions: list[int] = []
 
     def call_generator(self, seed: int) -> Callable[[], FuzzCall]:
@@ -209,14 +210,13 @@ class FuzzPair:
             client.channel.close()
 
     def run(self, call: FuzzCall) -> None:
-        """Sends a call to both servers. Raises DifferenceError or ReferenceCrashedError."""
+        """Sends a call to both servers. Raises DifferenceError."""
         if self.skip_reason(call):
+            self.skipped_count += 1
             return
         expected, actual = (
             wait() for wait in [client.start_call(call) for client in self._clients]
         )
-        if expected.startswith("UNAVAILABLE") and "etcdserver" not in expected:
-            raise ReferenceCrashedError(str(call))
         if "DEADLINE_EXCEEDED" in expected + actual and call.method.path in _BLOCKING_METHODS:
             self._wait_for_equal_revisions()
             return

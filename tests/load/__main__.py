@@ -48,6 +48,9 @@ def main() -> int:
     for verdict, found in seeds.items():
         if found:
             print(f"{len(found)} {verdict.value}", *([] if verdict is Verdict.PASSED else [found]))
+    if len(seeds[Verdict.EXCUSED]) == args.seeds:
+        print("FAILED: no workload was served, so nothing was compared")
+        return 1
     return 1 if seeds[Verdict.FAILED] else 0
 
 

@@ -18,6 +18,7 @@ from typing import IO, Final
 import pytest
 
 from tests.mutation.operators import ROOT, Mutant
+from tests.support.requirements import JOB_RUN_VARIABLE
 
 Stages = Sequence[Sequence[str]]
 """Lists of node IDs. Each is one run of pytest, and the first failure ends them all."""
@@ -95,11 +96,12 @@ def _first_failure(copy: Path, tests: Iterable[str]) -> str | None:
     too. Raises ControlError if pytest finds no test to run.
     """
     options = ["-xq", "-n0", "-m", "", "--tb=no", f"--timeout={_TEST_TIMEOUT_S}"]
+    variables = {"PYTHONPATH": str(copy), "PYTHONDONTWRITEBYTECODE": "", JOB_RUN_VARIABLE: ""}
     with tempfile.TemporaryDirectory() as scratch, tempfile.TemporaryFile("w+") as output:
         process = subprocess.Popen(
             [sys.executable, "-m", "pytest", *options, f"--basetemp={scratch}", *tests],
             cwd=copy,
-            env={**os.environ, "PYTHONPATH": str(copy), "PYTHONDONTWRITEBYTECODE": ""},
+            env={**os.environ, **variables},
             stdout=output,
             stderr=output,
             start_new_session=True,

@@ -21,11 +21,11 @@ from typing import Any, NamedTuple
 
 from rusd import is_compiled
 from tests.sim.violation import ViolationError
+from tests.support.long_checks import WHOLE_RUN_SIZES
 
 FEATURE_PREFIX = "features | "
 """Starts the name under which a run counts each feature that its seed has enabled."""
 _SEEDS_PER_BATCH = 8
-_LONG_RUN_MINUTES = 10
 _ENOUGH_SEEDS = 600
 """So many random schedules contain even the rarest required event."""
 
@@ -321,12 +321,12 @@ def main(simulation: Simulation) -> int:
         simulation, first, count, seconds, options.processes, mutation, options.failures, scenario
     )
     missing = []
-    if scenario is None and (options.minutes or 0) >= _LONG_RUN_MINUTES:
+    if scenario is None and (options.minutes or 0) >= WHOLE_RUN_SIZES["MINUTES"]:
         missing = find_missing_events(simulation, report, first, options.processes)
     print(report)
     if missing:
         print(f"FAILED: these faults never took effect: {', '.join(missing)}")
-    return 1 if report.failures or missing else 0
+    return 1 if report.failures or missing or not report.steps else 0
 
 
 def _exec_compiled(simulation: Simulation) -> None:

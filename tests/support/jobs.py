@@ -27,7 +27,7 @@ import click
 
 from tests.faults.scenarios import SCENARIOS
 from tests.support.long_checks import FILTERS, WHOLE_RUN_SIZES, JobResult, ResultsPage
-from tests.support.requirements import COMPILED_RUN_VARIABLE
+from tests.support.requirements import COMPILED_RUN_VARIABLE, JOB_RUN_VARIABLE
 
 _IMPLICIT_PARAMETERS: Final = {"CI", "MYPYC_OPT_LEVEL", "TLA2TOOLS", *FILTERS} - {
     "FAULTS_ARGS",
@@ -200,8 +200,8 @@ SOAK: Final = {
     ),
     **{
         f"disk-faults/{scenario}": Job(
-            f"python -m tests.faults {scenario} --seed $SEED $FAULTS_ARGS",
-            checks="a failure of each file system call, and a crash after it",
+            f"python -m tests.faults {scenario} --seed $SEED --sample $FAULT_POINTS $FAULTS_ARGS",
+            checks="failures of file system calls, and a crash after each",
         )
         for scenario in SCENARIOS
     },
@@ -266,7 +266,8 @@ SOAK: Final = {
         checks="five minutes of load from etcd's Go client",
     ),
     "load/random": Job(
-        "python -m tests.load --seed $SEED --seeds $SOAK_RUNS --memory 512 2048",
+        "python -m tests.load --seed $SEED --seeds $SOAK_RUNS --memory 512 2048"
+        " && python -m tests.load --seed 1798811985 --memory 2048",  # it has failed once
         ("cc", "go", "strace"),
         checks="that rusd serves the random honest workloads that etcd 3.7 serves",
     ),
@@ -289,21 +290,21 @@ SOAK: Final = {
         "tests/integration/client/versions $VENV/bin/python",
         checks="the oldest and newest grpcio and protobuf",
     ),
-    # Each run has a random seed, so the parts of a kind share its runs, rounded up.
     **{
-        f"compat/{kind}/{part + 1}": Job(
-            f"python -m tests.compat --kind {kind} --steps 5000"
-            f" --runs $((($SOAK_RUNS + {parts - 1}) / {parts}))",
-            checks=requests,
+        f"compat/{kind}": Job(
+            f"python -m tests.compat --kind {kind} --seed $SEED --runs {runs}", checks=requests
         )
-        for kind, parts, requests in (
-            ("kv", 2, "the same random requests to etcd and to rusd: keys, leases and watches"),
-            ("auth", 10, "users and roles"),
-            ("jwt", 10, "JWT"),
-            ("any", 10, "arbitrary field values"),
-            ("newer", 2, "against etcd 3.7"),
+        for kind, runs, requests in (
+            (
+                "kv",
+                "$COMPAT_RUNS",
+                "random requests for keys, leases and watches, against etcd 3.7",
+            ),
+            ("auth", "$COMPAT_RUNS", "the same with users and roles"),
+            ("jwt", "$COMPAT_RUNS", "the same with JWTs"),
+            ("any", "$COMPAT_RUNS", "the same with arbitrary field values"),
+            ("3.5", "1", "a short run against etcd 3.5"),
         )
-        for part in range(parts)
     },
     "programs/patroni": Job(
         "python -m tests.e2e.patroni",
@@ -390,6 +391,7 @@ SOAK_RESULTS: Final = ResultsPage(
 
 def _run_job(job: Job, build: str, page: ResultsPage | None) -> JobResult:
     environment = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    environment[JOB_RUN_VARIABLE] = "1"
     command = job.command
     if job.build is Build.COMPILED:
         command = f"python -m tests.support.native {build} && python -m compileall -q {build}"

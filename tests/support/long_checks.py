@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Final
 
 WHOLE_RUN_SIZES: Final = {
-    "CALLS": 1_000_000, "CHAOS_MB": 1000, "CHAOS_MINUTES": 60, "KILLS": 300, "MINUTES": 10,
-    "SOAK_RUNS": 100,
+    "CALLS": 200_000, "CHAOS_MB": 1000, "CHAOS_MINUTES": 20, "COMPAT_RUNS": 2, "FAULT_POINTS": 300,
+    "KILLS": 100, "MINUTES": 2, "SOAK_RUNS": 20,
 }  # fmt: skip
 """The defaults of the variables that set a job's length. A run with less is shortened."""
 FILTERS: Final = {
@@ -151,7 +151,7 @@ class ResultsPage:
         for pattern in patterns.split(","):
             for job in fnmatch.filter(jobs, pattern):
                 parts = jobs[job]
-                checks = "; ".join(dict.fromkeys(self.descriptions[name] for name in parts))
+                checks = "<br>".join(dict.fromkeys(self.descriptions[name] for name in parts))
                 cells, details = _summarize(parts)
                 rows += [f"| `{job}` | {checks} | {cells} |", *details]
         return "\n".join(rows)

@@ -8,6 +8,8 @@ import pytest
 
 COMPILED_RUN_VARIABLE: Final = "RUSD_TEST_COMPILED"
 """Set for a job whose members must run the compiled build."""
+JOB_RUN_VARIABLE: Final = "RUSD_TEST_JOB"
+"""Set for a job of `make slow` or `make soak`, which fails if all its tests are skipped."""
 QUICK_RUN_VARIABLE: Final = "RUSD_TEST_QUICK"
 """Set while `make test` runs. tests/fetch-etcd reads it too."""
 

@@ -82,7 +82,7 @@ def _run_with(settings: str, program: str, page: ResultsPage) -> list[str]:
 def test_only_jobs_that_ran_change_their_results(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("MINUTES", "7")
+    monkeypatch.setenv("MINUTES", "1.4")
     page = _new_page(tmp_path, dict.fromkeys("abc", "x"))
     impossible = _job("true", ("no-such-program",))
     run_jobs({"a": _job("true"), "b": _job("true $MINUTES")}, require_all=False, page=page)
@@ -90,7 +90,7 @@ def test_only_jobs_that_ran_change_their_results(
     failed, passed, omitted = (row for row in page.render().splitlines() if "| x |" in row)
     assert "FAILED" in failed
     assert "passed" in passed
-    assert "MINUTES=7" in passed
+    assert "MINUTES=1.4" in passed
     assert "no recorded run" in omitted
 
 
@@ -98,11 +98,11 @@ def test_only_jobs_that_ran_change_their_results(
     ("first", "second", "shown"),
     [
         ("", "PYTEST_ADDOPTS=-kx", ["passed", "passed, filtered"]),
-        ("MINUTES=10", "MINUTES=9", ["passed", "passed, shortened"]),
-        ("MINUTES=4", "MINUTES=3", ["passed, shortened", "passed, shortened"]),
+        ("MINUTES=2", "MINUTES=1.8", ["passed", "passed, shortened"]),
+        ("MINUTES=0.8", "MINUTES=0.6", ["passed, shortened", "passed, shortened"]),
         ("STORES=a", "STORES=b", ["passed, filtered", "passed, filtered"]),
-        ("MINUTES=4", "MINUTES=4", ["passed, shortened"]),
-        ("STORES=a MINUTES=4", "MINUTES=10", ["passed"]),
+        ("MINUTES=0.8", "MINUTES=0.8", ["passed, shortened"]),
+        ("STORES=a MINUTES=0.8", "MINUTES=2", ["passed"]),
     ],
 )
 def test_job_result_replaces_only_runs_that_checked_no_more(
@@ -116,11 +116,11 @@ def test_job_result_replaces_only_runs_that_checked_no_more(
 @pytest.mark.parametrize(
     ("failing", "passing", "shown"),
     [
-        ("MINUTES=10", "MINUTES=9", ["FAILED", "passed, shortened"]),
-        ("MINUTES=10", "STORES=a", ["FAILED", "passed, filtered"]),
-        ("MINUTES=60", "MINUTES=10", ["FAILED", "passed"]),
-        ("MINUTES=10", "MINUTES=10", ["passed"]),
-        ("STORES=a MINUTES=4", "MINUTES=10", ["passed"]),
+        ("MINUTES=2", "MINUTES=1.8", ["FAILED", "passed, shortened"]),
+        ("MINUTES=2", "STORES=a", ["FAILED", "passed, filtered"]),
+        ("MINUTES=12", "MINUTES=2", ["FAILED", "passed"]),
+        ("MINUTES=2", "MINUTES=2", ["passed"]),
+        ("STORES=a MINUTES=0.8", "MINUTES=2", ["passed"]),
     ],
 )
 def test_failure_stays_recorded_and_is_shown_until_a_pass_covers_it(
@@ -152,9 +152,9 @@ def test_summary_counts_only_jobs_whose_runs_have_all_passed_whole(tmp_path: Pat
     (tmp_path / "docs/testing.md").write_text(f"<!-- summary --><!-- /summary -->\n{totals}\n")
     run_jobs({"b/1": _job("true")}, require_all=True, page=page)
     for settings, program, shown in (
-        ("MINUTES=9", "true", r"0 of 2 have passed whole\. Incomplete: `a`, `b`\."),
-        ("MINUTES=10", "true", r"1 of 2 have passed whole, the oldest on \S+ Incomplete: `b`\."),
-        ("MINUTES=9", "false", r"0 of 2 have passed whole\. Failed: `a`\. Incomplete: `b`\."),
+        ("MINUTES=1.8", "true", r"0 of 2 have passed whole\. Incomplete: `a`, `b`\."),
+        ("MINUTES=2", "true", r"1 of 2 have passed whole, the oldest on \S+ Incomplete: `b`\."),
+        ("MINUTES=1.8", "false", r"0 of 2 have passed whole\. Failed: `a`\. Incomplete: `b`\."),
     ):
         _run_with(settings, program, page)
         assert re.search(shown, page.render())

@@ -33,23 +33,20 @@ def test_nightly_groups_took_at_most_half_of_their_time_limit() -> None:
     recorded = json.loads((_ROOT / "docs/long-checks.json").read_text())
 
     def expected_s(job: str) -> float:
-        if "$FAULTS_ARGS" in SOAK[job].command:
-            return 0  # the workflow limits its time
-        return recorded_s(job)
-
-    def recorded_s(job: str) -> float:
-        if job not in recorded:  # a new part takes its share of what it was split from
-            whole, _, _ = job.rpartition("/")
-            return recorded_s(whole) / len(select_jobs(SOAK, [whole]))
         # A failure replaces the earlier pass, so a job may have none.
         run = ([each for each in recorded[job] if each["passed"]] or recorded[job])[-1]
-        runs = int(soak["env"]["SOAK_RUNS"])
-        parameters = dict(each.split("=", 1) for each in run["parameters"])
-        return float(run["elapsed_s"]) * runs / int(parameters.get("SOAK_RUNS", runs))
+        sizes = dict(each.split("=", 1) for each in run["parameters"])
+        # `FAULT_POINTS` is only an upper bound.
+        scaled = (sizes.keys() & soak["env"].keys()) - {"FAULT_POINTS"}
+        factor = max((soak["env"][name] / float(sizes[name]) for name in scaled), default=1)
+        return float(run["elapsed_s"] * factor)
 
-    for group in soak["strategy"]["matrix"]["jobs"]:
+    groups = soak["strategy"]["matrix"]["jobs"]
+    for group in groups:
         parts = select_jobs(SOAK, group.split())
         assert sum(map(expected_s, parts)) <= 60 * soak["timeout-minutes"] / 2, group
+    nightly = select_jobs(SOAK, " ".join(groups).split())
+    assert nightly.keys() >= select_jobs(SOAK, ["compat", "disk-faults"]).keys()
 
 
 def test_release_publishes_only_after_every_linux_build() -> None:

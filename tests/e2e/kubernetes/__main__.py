@@ -59,6 +59,9 @@ def main(stores: str, members: str, only: str) -> None:
                 not rusd_only, rusd_only or "nothing"
             )
     print(f"\n{table(outcomes)}")
+    for run, checks in outcomes.items():
+        if not any(each.passed for name, each in checks.items() if name != _STORE_WARNINGS_ROW):
+            sys.exit(f"no check passed on {run[0]}: see {directory}")
     if (stores, members, only) == ("etcd,rusd", "1,3", "*"):
         write_page(table(outcomes), program_versions(programs, *commands.values()))
     if regressions := rusd_only_failures(outcomes):

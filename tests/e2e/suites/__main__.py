@@ -61,6 +61,8 @@ def main(only: str, jobs: int, quick: bool) -> None:
         name: KNOWN_FAILURES.get(name, "UNEXPECTED") for name in results[_PASSED_BY_ETCD_ONLY]
     }
     print(f"\nPassed by etcd only:\n{_format_reasons(rusd_failures)}" if rusd_failures else "")
+    if not results[True, True]:
+        sys.exit("no test passed on both servers, so nothing was compared")
     sys.exit(bool(rusd_failures.keys() - KNOWN_FAILURES))
 
 

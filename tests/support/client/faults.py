@@ -274,9 +274,9 @@ def run(command: tuple[str, ...], minutes: float, seed: int, directory: Path) ->
             assert all(each.is_alive() for each in workers), "a client process has failed"
 
         end = time.monotonic() + 60 * minutes
-        while time.monotonic() < end:
+        while (unused := [x for x in _FAULTS if x not in faults]) or time.monotonic() < end:
             await_increments()
-            fault = random.choice(_FAULTS)
+            fault = random.choice(unused or _FAULTS)
             leader = cluster.leader()
             victim = random.choice([leader, *cluster.members])
             other = random.choice([each for each in cluster.members if each is not victim])

@@ -14,40 +14,22 @@ from tests.support.compat.auth_steps import (
     UserWatch,
     key_ranges,
 )
-from tests.support.compat.client import RESPONSE_TIMEOUT_S, CallResult, CompatClient, Metadata
+from tests.support.compat.client import RESPONSE_TIMEOUT_S, CallResult, Metadata
+from tests.support.compat.etcd37 import Etcd37Client
 from tests.support.compat.pair import DifferenceError, assert_same
 from tests.support.compat.steps import is_nested_read
 
-_CODE_BY_AUTH_ERROR = {
-    "auth: user name is empty": "INVALID_ARGUMENT",
-    "auth: invalid auth token": "UNAUTHENTICATED",
-    "auth: permission denied": "PERMISSION_DENIED",
-}
 BAD_TOKEN = CallResult(None, "UNAUTHENTICATED", "etcdserver: invalid auth token")
 OLD_REVISION = CallResult(None, "INVALID_ARGUMENT", "etcdserver: revision of auth store is old")
 PASSWORD_TOO_LONG = CallResult(None, "UNKNOWN", "bcrypt: password length exceeds 72 bytes")
 _EMPTY_USER_NAME = "etcdserver: user name is empty"
 _TOKEN_ERRORS = (_EMPTY_USER_NAME, OLD_REVISION.details)
-_NOT_ROOT_ERRORS = (_EMPTY_USER_NAME, "etcdserver: permission denied")
-
-
-def normalize_to_etcd36(call: UserCall, response: CallResult) -> CallResult:
-    """Converts a result from etcd 3.5 so that it can be compared with one from 3.6.
-
-    Maps the errors of maintenance calls to status codes, and drops the permissions of the root
-    role, which 3.6 reports as covering all keys.
-    """
-    match call.request, response.response:
-        case rpc.AuthRoleGetRequest(role="root"), rpc.AuthRoleGetResponse() as role:
-            del role.perm[:]
-    code = _CODE_BY_AUTH_ERROR.get(response.details)
-    if response.code != "UNKNOWN" or code is None:
-        return response
-    return CallResult(None, code, response.details.replace("auth: ", "etcdserver: "))
 
 
 class AuthPair:
     """Runs auth steps on etcd and the server under test, and tracks each user's tokens."""
+
+    skipped_count = 0
 
     def __init__(
         self,
@@ -62,7 +44,7 @@ class AuthPair:
         self.revision = 1
         self.compacted = 0
         self.auth_enabled = False
-        self._clients = (CompatClient(reference), CompatClient(subject))
+        self._clients = (Etcd37Client(reference), Etcd37Client(subject))
         self._tokens: dict[str, tuple[str, str]] = {FORGED: ("x.y", "x.y")}
         self._rejected_users: set[str] = set()
 
@@ -115,9 +97,7 @@ class AuthPair:
             client.start_call(call.method, call.request, metadata)
             for client, metadata in zip(self._clients, self._metadata(call.user), strict=True)
         ]
-        # Normalize both, so that etcd matches itself. The auth matrix checks that rusd behaves like
-        # the newer etcd.
-        expected, actual = (normalize_to_etcd36(call, response()) for response in pending)
+        expected, actual = (response() for response in pending)
         if actual in (BAD_TOKEN, OLD_REVISION):
             self._rejected_users.add(call.user)
         malformed = expected == PASSWORD_TOO_LONG or (
@@ -125,9 +105,6 @@ class AuthPair:
         )
         if actual == BAD_TOKEN and malformed:
             return  # rusd checks the token first, etcd the request
-        is_auth_status = call.method == "AuthStatus" and actual.response is not None
-        if is_auth_status and expected.details in _NOT_ROOT_ERRORS:
-            return  # etcd 3.5 restricts AuthStatus to root
         has_no_key = is_nested_read(call.request) and not list(key_ranges(call.request))
         if has_no_key and actual == OLD_REVISION and expected.response is not None:
             return  # etcd treats it as a write, whose token it checks only for each key

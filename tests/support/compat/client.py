@@ -6,10 +6,8 @@ Member IDs, cluster IDs, Raft terms and elapsed time differ even between equival
 
 import queue
 import threading
-import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import TypeVar
 
 import grpc
 from google.protobuf.message import Message
@@ -20,7 +18,6 @@ from tests.support.methods import KEEP_ALIVE_METHOD, UNARY_METHODS, WATCH_METHOD
 
 RESPONSE_TIMEOUT_S = 30.0
 
-T = TypeVar("T")
 Metadata = tuple[tuple[str, str], ...]
 
 
@@ -274,11 +271,3 @@ def _call_result(result: Callable[[], Message]) -> CallResult:
         return CallResult(normalize_response(result()))
     except grpc.RpcError as error:
         return CallResult(None, error.code().name, error.details())
-
-
-def eventually(attempt: Callable[[], T | None], seconds: float, interval_s: float) -> T | None:
-    """Repeats `attempt` until it returns a value. Returns None after `seconds`."""
-    deadline = time.monotonic() + seconds
-    while (result := attempt()) is None and time.monotonic() < deadline:
-        time.sleep(interval_s)
-    return result

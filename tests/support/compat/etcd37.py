@@ -30,7 +30,7 @@ class Etcd37Client(CompatClient):
             wait_for_result = self._start_range_stream(request, metadata)
         else:
             wait_for_result = super().start_call(method, request, metadata)
-        return lambda: _drop_known_differences(wait_for_result(), request)
+        return lambda: drop_known_differences(wait_for_result(), request)
 
     def _start_range_stream(self, request: Message, metadata: Metadata) -> Callable[[], CallResult]:
         stub = METHODS["/etcdserverpb.KV/RangeStream"].bind(self._channel)
@@ -66,7 +66,7 @@ _TXN_VALIDATION_ERRORS = (
 )
 
 
-def _drop_known_differences(result: CallResult, request: Message) -> CallResult:
+def drop_known_differences(result: CallResult, request: Message) -> CallResult:
     """Removes the known differences listed in docs/decisions/0019-etcd-version-differences.md."""
     if result.response is None:
         # If a transaction has several errors, the servers may report different ones.
@@ -95,12 +95,12 @@ class Etcd37Pair(ServerPair):
 
 
 class Etcd37StepGenerator(StepGenerator):
-    """Generates the usual steps, but turns most Range calls into RangeStream calls."""
+    """Generates the usual steps, but turns half of the Range calls into RangeStream calls."""
 
     def next_step(self) -> CompatStep:
         step = super().next_step()
         request = step.request if isinstance(step, CallStep) else None
-        if not isinstance(request, rpc.RangeRequest) or self._with_probability(0.2):
+        if not isinstance(request, rpc.RangeRequest) or self._with_probability(0.5):
             return step
         if request.sort_target and not request.sort_order and request.range_end:
             # etcd 3.7 sorts each message separately, then resumes and counts from its last key. A

@@ -18,7 +18,6 @@ from tests.support.compat.client import (
     RESPONSE_TIMEOUT_S,
     CompatClient,
     WatchRecorder,
-    eventually,
     one_line,
 )
 from tests.support.compat.steps import (
@@ -29,6 +28,7 @@ from tests.support.compat.steps import (
     SettleStep,
     WatchStep,
 )
+from tests.support.members import wait_for
 
 _FILTER_BY_EVENT_TYPE = {
     kv.Event.PUT: rpc.WatchCreateRequest.NOPUT,
@@ -38,10 +38,6 @@ _FILTER_BY_EVENT_TYPE = {
 
 class DifferenceError(AssertionError):
     """The two servers responded differently, or one violated an API guarantee."""
-
-
-class ReferenceCrashedError(Exception):
-    """The reference etcd crashed."""
 
 
 @dataclass(slots=True)
@@ -94,6 +90,7 @@ class _StreamPair:
 class ServerPair:
     """Runs KV, lease and watch steps on both servers, and compares the results."""
 
+    skipped_count = 0
     client_class = CompatClient
     """The client class used for both servers."""
 
@@ -222,9 +219,11 @@ class ServerPair:
         # A client cannot tell whether a watcher is unsynced, so retry until there is a response.
         for stream in pair.streams:
             stream.progress.clear()
-            response = eventually(partial(_request_progress, stream), self._timeout_s, interval_s=0)
-            if response is None:
-                raise DifferenceError("no response to a progress request")
+            try:
+                wait_for(partial(_request_progress, stream), self._timeout_s, "a progress response")
+            except TimeoutError as error:
+                raise DifferenceError(str(error)) from None
+            response = stream.progress[-1]
             if (response.watch_id, response.header.revision) != (-1, self.revision):
                 raise DifferenceError(f"progress at {self.revision}: {one_line(response)}")
 
@@ -257,10 +256,9 @@ class ServerPair:
                         raise DifferenceError(f"{name}, stream {number}: {stream.errors}")
 
 
-def _request_progress(stream: WatchRecorder) -> rpc.WatchResponse | None:
+def _request_progress(stream: WatchRecorder) -> bool:
     stream.send(rpc.WatchRequest(progress_request=rpc.WatchProgressRequest()))
-    stream.wait(lambda: bool(stream.progress), 0.2)
-    return stream.progress[-1] if stream.progress else None
+    return stream.wait(lambda: bool(stream.progress), 0.2)
 
 
 def _compare_controls(pair: _StreamPair, known: int, at_most: int) -> list[rpc.WatchResponse]:
@@ -276,7 +274,10 @@ def _compare_controls(pair: _StreamPair, known: int, at_most: int) -> list[rpc.W
 
 
 def assert_same(expected: object, actual: object) -> None:
-    """Raises DifferenceError unless the results of both servers are equal."""
+    """Raises DifferenceError unless the results of both servers are equal, and come from servers."""
+    text = str(expected) if getattr(expected, "response", None) is None else ""
+    if text.startswith("UNAVAILABLE") and "etcdserver" not in text:
+        raise DifferenceError(f"the reference is down: {text}")
     if expected != actual:
         raise DifferenceError(f"\n  reference: {expected}\n  subject:   {actual}")
 

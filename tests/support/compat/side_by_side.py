@@ -14,7 +14,7 @@ from tests.support.compat.auth_pair import AuthPair
 from tests.support.compat.auth_steps import AuthStepGenerator
 from tests.support.compat.client import RESPONSE_TIMEOUT_S
 from tests.support.compat.etcd37 import Etcd37Pair, Etcd37StepGenerator
-from tests.support.compat.pair import DifferenceError, ReferenceCrashedError, ServerPair
+from tests.support.compat.pair import DifferenceError, ServerPair
 from tests.support.compat.steps import StepGenerator
 
 T = TypeVar("T")
@@ -31,6 +31,9 @@ It commits each write separately. Otherwise etcd 3.5 can read past the end of it
 
 class StepRunner(Protocol):
     """Runs each step on two servers, and compares the results."""
+
+    skipped_count: int
+    """How many steps were not sent, because of a known difference."""
 
     def run(self, step: Any) -> None:
         """Runs one step on both servers. Raises DifferenceError if the results differ."""
@@ -50,8 +53,8 @@ class RunKind:
     make_generator: Callable[[int, Any], Callable[[], object]]
     flags: Callable[[Path], tuple[str, ...]] = lambda _: ()
     """Returns both servers' flags, given a directory for any files that they refer to."""
-    etcd_version: str = ""
-    """The etcd version to compare with, as passed to `tests/fetch-etcd`. "" for any."""
+    etcd_version: str = "3.7"
+    """The etcd version to compare with, as passed to `tests/fetch-etcd`."""
 
 
 def _jwt_flags(directory: Path) -> tuple[str, ...]:
@@ -61,20 +64,20 @@ def _jwt_flags(directory: Path) -> tuple[str, ...]:
 
 
 _FAST_BCRYPT_FLAGS = ("--bcrypt-cost", "4")
-KV_RUN = RunKind(ServerPair, lambda seed, pair: StepGenerator(seed, pair).next_step)
+KV_RUN = RunKind(Etcd37Pair, lambda seed, pair: Etcd37StepGenerator(seed, pair).next_step)
 AUTH_RUN = RunKind(
     AuthPair,
     lambda seed, pair: AuthStepGenerator(seed, pair).auth_step,
     lambda _: _FAST_BCRYPT_FLAGS,
 )
 JWT_RUN = replace(AUTH_RUN, make_runner=partial(AuthPair, uses_jwt=True), flags=_jwt_flags)
-ETCD37_RUN = RunKind(
-    Etcd37Pair, lambda seed, pair: Etcd37StepGenerator(seed, pair).next_step, etcd_version="3.7"
+ETCD35_RUN = RunKind(
+    ServerPair, lambda seed, pair: StepGenerator(seed, pair).next_step, etcd_version="3.5"
 )
 FUZZ_RUN = RunKind(
     FuzzPair, lambda seed, pair: FuzzPair.call_generator(pair, seed), lambda _: _FAST_BCRYPT_FLAGS
 )
-RUN_KINDS = {"kv": KV_RUN, "auth": AUTH_RUN, "jwt": JWT_RUN, "any": FUZZ_RUN, "newer": ETCD37_RUN}
+RUN_KINDS = {"kv": KV_RUN, "auth": AUTH_RUN, "jwt": JWT_RUN, "any": FUZZ_RUN, "3.5": ETCD35_RUN}
 
 
 class RunFailedError(AssertionError):
@@ -90,8 +93,11 @@ class RunFailedError(AssertionError):
 
 def run_seed(
     reference: grpc.Channel, subject: grpc.Channel, seed: int, count: int, kind: RunKind = KV_RUN
-) -> None:
-    """Runs `count` steps generated from `seed` on two fresh servers. Raises RunFailedError."""
+) -> int:
+    """Runs `count` steps generated from `seed` on two fresh servers. Returns how many it compared.
+
+    Raises RunFailedError if the servers differ, or if one of them is down.
+    """
     pair = kind.make_runner(reference, subject, RESPONSE_TIMEOUT_S)
     executed: list[object] = []
     try:
@@ -101,10 +107,11 @@ def run_seed(
         pair.settle()
     except DifferenceError as error:
         raise RunFailedError(seed, executed, str(error)) from None
-    except ReferenceCrashedError as error:
-        print(f"--seed {seed}: etcd itself has crashed: {error}")
     finally:
         pair.close()
+    if pair.skipped_count == count:
+        raise RunFailedError(seed, executed, "no step was compared")
+    return count - pair.skipped_count
 
 
 def find_difference(
@@ -118,8 +125,6 @@ def find_difference(
         pair.settle()
     except DifferenceError as error:
         return str(error)
-    except ReferenceCrashedError:
-        pass
     finally:
         pair.close()
     return ""

@@ -166,18 +166,13 @@ class StepGenerator:
 
 
 def request_skip_reason(request: Message) -> str:
-    """Returns why a request must be skipped, or "" if it can be compared with etcd 3.5."""
+    """Returns why a request must be skipped, or "" if it can be compared with etcd."""
     match request:
         case rpc.LeaseGrantRequest():
             if not request.ID:
                 return "each server chooses a different ID"
             if request.TTL < LONG_TTL_S:
                 return "the lease would expire on one server before the other"
-        case rpc.RangeRequest():
-            if not 0 <= request.sort_target <= 4:
-                return "crashes etcd"
-            if not 0 <= request.sort_order <= 2:
-                return "an error since 3.6"
         case rpc.TxnRequest():
             return _txn_skip_reason(request)
     return ""

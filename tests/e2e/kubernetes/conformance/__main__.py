@@ -21,7 +21,6 @@ from tests.e2e.kubernetes.conformance.faults import inject_faults
 from tests.e2e.kubernetes.conformance.ginkgo import read_results, running_suite
 from tests.e2e.kubernetes.conformance.report import (
     ConformanceRun,
-    attempted_tests,
     failures,
     summary,
 )
@@ -58,8 +57,8 @@ def main(labels: tuple[str, ...], only: str) -> None:
         store, _, faults = label.partition(" with ")
         run_directory = directory / label.replace(" ", "-")
         runs[label] = _run(commands[store], run_directory, only, with_faults=bool(faults))
-    if not attempted_tests(runs):
-        sys.exit(f"no test ran: see ginkgo.log in {directory}")
+        if not any(each.passed for each in runs[label].results.values()):
+            sys.exit(f"no test passed on {label}: see ginkgo.log in {run_directory}")
     print(f"\n{summary(runs)}")
     if (labels, only) == (_DEFAULT_RUNS, ""):
         versions = program_versions(built_programs(), *commands.values())

@@ -63,7 +63,6 @@ class AllFeaturesRun(ChaosRun):
         self._data_bytes = data_bytes
         self._steady_since = 0.0
         self._long_lived = self._cluster.members[0].name, deployment.standby.name
-        self._deck: list[str] = []
         self._operations = deque[tuple[str, Callable[[], None]]](
             [
                 ("trust a new CA", deployment.trust_new_ca),
@@ -92,16 +91,13 @@ class AllFeaturesRun(ChaosRun):
 
     # Faults and operations.
 
-    def _inject_fault(self) -> tuple[str, str]:
-        if not self._deck:  # every fault occurs once before any is repeated
-            self._deck = self._random.sample(self._fault_names, len(self._fault_names))
-        name = self._deck.pop()
+    def _inject_fault(self, name: str) -> str:
         deployment = self._deployment
         if name == STORE_OUTAGE:
             deployment.store.stop()
             time.sleep(self._random.uniform(5, 15))  # duration of the fault
             deployment.store.start()
-            return name, "MinIO"
+            return "MinIO"
         victims = self._cluster.members * 2
         if name in GRAY_FAULTS:
             with suppress(TimeoutError):
@@ -114,7 +110,7 @@ class AllFeaturesRun(ChaosRun):
             victims = [each for each in victims if each.name not in self._long_lived]
         member = self._random.choice(victims)
         getattr(self._faults, name)(member)
-        return name, member.name
+        return member.name
 
     def _after_fault(self) -> None:
         if self._operations:

@@ -121,8 +121,12 @@ class ChaosRun(CheckList):
 
     def _inject_faults(self, until: float) -> None:
         injected = Counter[str]()
-        while (since := time.monotonic()) < until:
-            name, victim = self._inject_fault()
+        names = self._fault_names
+        deck: list[str] = []  # every fault occurs once before any is repeated, even in a short run
+        while (since := time.monotonic()) < until or injected.total() < len(names):
+            deck = deck or self._random.sample(names, len(names))
+            name = deck.pop()
+            victim = self._inject_fault(name)
             time.sleep(self._random.uniform(5, 20))  # time until the next fault
             injected[name] += 1
             silent = _seconds_without_writes(self._load, since, time.monotonic())
@@ -134,12 +138,11 @@ class ChaosRun(CheckList):
             self._after_fault()
         self.report(f"faults: {dict(injected)}; restarts: {dict(self._supervisor.restarts)}")
 
-    def _inject_fault(self) -> tuple[str, str]:
-        """Injects a random fault until it is over. Returns its name, and that of its victim."""
+    def _inject_fault(self, name: str) -> str:
+        """Injects a fault into a random member until it is over. Returns the member's name."""
         member = self._random.choice(self._cluster.members)
-        name = self._random.choice(self._fault_names)
         getattr(self._faults, name)(member)
-        return name, member.name
+        return member.name
 
     def _after_fault(self) -> None:
         """Runs between two faults. No operator intervenes in this run."""
@@ -163,7 +166,9 @@ class ChaosRun(CheckList):
             f"writes in {self._percent_with_writes(counted):.2f} % of {len(counted)} seconds with "
             f"a quorum, and in {self._percent_with_writes(seconds):.2f} % of all {len(seconds)}"
         )
-        return self._availability_problems(counted)
+        if not self._percent_with_writes(counted):
+            yield "no write was acknowledged during the faults"
+        yield from self._availability_problems(counted)
 
     def _percent_with_writes(self, seconds: Sequence[int]) -> float:
         return 100 * len(self._load.seconds_with_writes.intersection(seconds)) / len(seconds)
