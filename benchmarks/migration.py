@@ -14,7 +14,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from datetime import datetime
 from math import ceil
@@ -95,14 +95,7 @@ def _probing(cluster: Cluster, interval_s: float) -> Iterator[_Samples]:
 
 def _wait(condition: Callable[[], object]) -> None:
     """Polls rarely, because each poll costs a TLS handshake."""
-
-    def is_met() -> bool:
-        time.sleep(_POLL_INTERVAL_S)
-        with suppress(grpc.RpcError):
-            return bool(condition())
-        return False
-
-    wait_for(is_met, _TIMEOUT_S, "a step of the benchmark")
+    wait_for(condition, _TIMEOUT_S, "a step of the benchmark", _POLL_INTERVAL_S, (grpc.RpcError,))
 
 
 def _load(

@@ -2,6 +2,10 @@
 
 This is hierarchical start-time fair queuing (Goyal, Vin and Cheng, SIGCOMM 1996): the next item
 comes from the flow that was charged least. Costs are in seconds, and may be charged after the work.
+
+The queue is a tree: the root, its users, and their connections. Each node has a virtual time, which
+follows the charges of the children that it serves. A child that was idle starts near that time, so
+it cannot save up credit.
 """
 
 from collections import deque
@@ -96,6 +100,7 @@ class _Share:
 
     def charge(self, key: object, cost_s: float) -> "_Share | None":
         # Without this, an endless series of new connections would stay ahead of the old ones.
+        # It advances by less than a fair share, so it does not overtake the busy children.
         self._virtual_time_s += cost_s / (2 * len(self._heap) + 2)
         child = self.children.get(key)
         if child is not None:

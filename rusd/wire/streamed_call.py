@@ -1,4 +1,7 @@
-"""Presents a server-streaming call, which has one request, as a unary call."""
+"""Presents a server-streaming call, which has one request, as a unary call.
+
+It thus gets the permission checks, memory reservations and cancellation of the unary pipeline.
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -25,6 +28,8 @@ class StreamedCall:
         self._on_cancel: Callable[[], None] | None = None
         self._timer: asyncio.TimerHandle | None = None
 
+    # `StreamHandler`, which the transport calls.
+
     def message(self, data: bytes) -> None:
         if not self._has_request:
             self._has_request = True
@@ -43,6 +48,8 @@ class StreamedCall:
             self._stop_waiting()
             resume()
 
+    # Back-pressure between the messages of a response.
+
     def wait_until_writable(self, timeout_s: float | None, done: Callable[[bool], None]) -> None:
         """Calls `done` with True once the congested stream has drained, or with False after the
         timeout.
@@ -60,6 +67,8 @@ class StreamedCall:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
+
+    # `UnaryClient`, which the pipeline calls. There is one call, so its tag is ignored.
 
     def is_awaiting(self, _tag: int) -> bool:
         return not self._is_closed

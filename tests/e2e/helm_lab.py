@@ -27,6 +27,7 @@ from cryptography import x509
 from cluster.helm.generate import CHART
 from cluster.tls.authority import CertificateAuthority, Credential
 from rusd.client import Client, ClientError
+from tests.support.members import wait_for
 
 _NAMESPACE: Final = "helm-lab"
 _RELEASE: Final = "rusd"
@@ -77,16 +78,7 @@ def apply(kind: str, name: str, **fields: object) -> None:
 
 def wait_until(description: str, condition: Callable[[], object]) -> None:
     """Polls `condition` until it is true. A failed command counts as false."""
-    deadline = time.monotonic() + _TIMEOUT_S
-    error = ""
-    while time.monotonic() < deadline:
-        try:
-            if condition():
-                return
-        except (RuntimeError, OSError, ClientError) as failure:
-            error = str(failure)
-        time.sleep(2)
-    raise TimeoutError(f"{description}: not within {_TIMEOUT_S} s. {error}")
+    wait_for(condition, _TIMEOUT_S, description, 2, (RuntimeError, OSError, ClientError))
 
 
 def install_release(release: str, values: dict[str, Any]) -> None:
@@ -180,7 +172,7 @@ def acknowledged_keys() -> set[str]:
     return set((_SCRATCH / "acknowledged").read_text().split())
 
 
-class Workload:
+class ServiceClients:
     """A writer and a watcher that use the main release's Service until they are stopped."""
 
     def __init__(self) -> None:
@@ -286,7 +278,7 @@ def scale_to(replicas: int) -> None:
     print(f"    {replicas} replicas", flush=True)
 
 
-def scale(workload: Workload) -> None:
+def scale(workload: ServiceClients) -> None:
     """Scales 3, 5, 3, 5 on retained volumes, rolls back to 3, and scales to 1 and 3."""
     first_pod = get(f"pod/{_RELEASE}-0")["metadata"]["uid"]
     for replicas in (3, 5, 3, 5):
@@ -314,7 +306,7 @@ def frozen(pod: str) -> Iterator[None]:
         os.kill(pid, signal.SIGCONT)
 
 
-def refuse(_: Workload) -> None:
+def refuse(_: ServiceClients) -> None:
     """Checks that unsafe upgrades fail, and that `kubectl scale` removes no member."""
     before = members()
     with frozen(f"{_RELEASE}-0"):
@@ -328,7 +320,7 @@ def refuse(_: Workload) -> None:
     assert members() == before
 
 
-def lose_one_volume(_: Workload) -> None:
+def lose_one_volume(_: ServiceClients) -> None:
     """Deletes the first pod and its volume."""
     pod = f"{_RELEASE}-0"
     before = members()[pod]
@@ -337,7 +329,7 @@ def lose_one_volume(_: Workload) -> None:
     wait_for_voters(3)
 
 
-def scale_to_zero(_: Workload) -> None:
+def scale_to_zero(_: ServiceClients) -> None:
     """Stops all members, fails to start too few of them, and starts all."""
     before = members()
     scale_to(0)
@@ -346,7 +338,7 @@ def scale_to_zero(_: Workload) -> None:
     assert members() == before
 
 
-def rolling_upgrade(workload: Workload) -> None:
+def rolling_upgrade(workload: ServiceClients) -> None:
     """Changes the pods, and checks that writes succeed while each of them is down."""
     before = members()
     upgrade(f"podAnnotations.restart=at-{time.time_ns()}")
@@ -368,7 +360,7 @@ def served_serial(address: str, port: int) -> int:
         return x509.load_der_x509_certificate(connection.getpeercert(True) or b"").serial_number
 
 
-def renew_certificates(_: Workload) -> None:
+def renew_certificates(_: ServiceClients) -> None:
     """Replaces the certificates, and waits until every member serves them without a restart."""
 
     def pods() -> list[tuple[str, str]]:
@@ -386,7 +378,7 @@ def renew_certificates(_: Workload) -> None:
     assert pods() == before
 
 
-def lose_two_volumes(workload: Workload) -> None:
+def lose_two_volumes(workload: ServiceClients) -> None:
     """Deletes two volumes, checks that the cluster stops and says why, and recovers it."""
     survivor = f"{_RELEASE}-2"
     lost = (f"{_RELEASE}-0", f"{_RELEASE}-1")
@@ -420,7 +412,7 @@ def stored_keys(pod: str) -> set[str]:
     )
 
 
-def restore(workload: Workload) -> None:
+def restore(workload: ServiceClients) -> None:
     """Restores the archive into a new release with generated certificates, then loses a volume of
     that release, and adds, replaces and removes a read replica.
     """
@@ -458,7 +450,7 @@ def restore(workload: Workload) -> None:
     remove_release(release)
 
 
-def restore_snapshot(_: Workload) -> None:
+def restore_snapshot(_: ServiceClients) -> None:
     """Restores a snapshot into a new release, and follows the guide to change its password."""
     release = "rusd-snapshot"
     acknowledged = acknowledged_keys()
@@ -478,7 +470,7 @@ def restore_snapshot(_: Workload) -> None:
     remove_release(release)
 
 
-def defaults(_: Workload) -> None:
+def defaults(_: ServiceClients) -> None:
     """Installs the default values, turns on authentication with a generated password, and
     reinstalls the release on its retained volume.
     """
@@ -500,7 +492,7 @@ def defaults(_: Workload) -> None:
     remove_release(release)
 
 
-def migrate_from_etcd(_: Workload) -> None:
+def migrate_from_etcd(_: ServiceClients) -> None:
     """Follows the guide: a standby release copies an etcd with a password, and takes over."""
     release = "rusd-standby"
     user = f"--user=root:{_PASSWORD}"
@@ -571,7 +563,7 @@ def main() -> None:
         print("install...", flush=True)
         install()
     wait_until("the Service", lambda: connect().get_prefix("none").revision)
-    workload = Workload()
+    workload = ServiceClients()
     try:
         for name in (each for each in names if each in _STEPS):
             print(f"{name}...", flush=True)

@@ -33,7 +33,7 @@ http {
 """
 
 
-class Deployment:
+class GuideFiles:
     """The guide's files in a directory, with the addresses of a real cluster, leader first."""
 
     def __init__(self, cluster: Cluster, directory: Path, stack: ExitStack) -> None:
@@ -145,20 +145,20 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def deployment(cluster: Cluster, tmp_path: Path) -> Iterator[Deployment]:
+def deployment(cluster: Cluster, tmp_path: Path) -> Iterator[GuideFiles]:
     with ExitStack() as stack:
-        yield Deployment(cluster, tmp_path, stack)
+        yield GuideFiles(cluster, tmp_path, stack)
 
 
 @pytest.mark.parametrize("command", ["gunicorn --preload", "gunicorn --worker-class", "uvicorn --"])
-def test_web_server_survives_a_failover(deployment: Deployment, command: str) -> None:
+def test_web_server_survives_a_failover(deployment: GuideFiles, command: str) -> None:
     deployment.run(command)
     deployment.check_failover(deployment.http_get)
 
 
 @pytest.mark.parametrize("proxy", ["grpc-proxy", "nginx"])
 def test_application_behind_a_proxy_survives_a_failover(
-    deployment: Deployment, etcd37_command: tuple[str, ...], proxy: str
+    deployment: GuideFiles, etcd37_command: tuple[str, ...], proxy: str
 ) -> None:
     deployment.start_proxy(proxy, etcd37_command[0])
     db = deployment.client()
@@ -168,7 +168,7 @@ def test_application_behind_a_proxy_survives_a_failover(
         assert db.renew_lease(held.lease) == 600
 
 
-def test_process_pool_survives_a_failover(deployment: Deployment) -> None:
+def test_process_pool_survives_a_failover(deployment: GuideFiles) -> None:
     process = deployment.run("python batch.py")
     reading = threading.Lock()
 
@@ -180,7 +180,7 @@ def test_process_pool_survives_a_failover(deployment: Deployment) -> None:
     deployment.check_failover(request)
 
 
-def test_celery_worker_survives_a_soft_time_limit_and_a_failover(deployment: Deployment) -> None:
+def test_celery_worker_survives_a_soft_time_limit_and_a_failover(deployment: GuideFiles) -> None:
     celery = import_module("celery")
     queue = deployment.directory / "queue"
     queue.mkdir()

@@ -19,7 +19,7 @@ from rusd.testing import NotReadyError
 from rusd.testing.process_cluster import ProcessCluster
 from tests.load.cpu_quota import RENEWAL_INTERVAL_S, pause_and_throttle
 from tests.load.judge import Outcome
-from tests.load.workload import CpuQuota, SlowFlushes, TlsFleet, Workload
+from tests.load.workload import CpuQuota, HonestWorkload, SlowFlushes, TlsFleet
 from tests.support.certificates import Certificates
 from tests.support.go_programs import build_go_program
 from tests.support.latency import slow_flush_environment, slow_fsync_prefix
@@ -101,7 +101,7 @@ def _restart_member(cluster: ProcessCluster[Member], restart: str) -> str:
 class _EventHandler:
     """Acts on the cluster when the load generator reports an event."""
 
-    def __init__(self, cluster: ProcessCluster[Member], workload: Workload) -> None:
+    def __init__(self, cluster: ProcessCluster[Member], workload: HonestWorkload) -> None:
         self._cluster = cluster
         self._workload = workload
         self.steady_bytes = 0
@@ -145,7 +145,7 @@ class _EventHandler:
 
 
 def _create_members(
-    server: Server, workload: Workload, directory: Path, flags: Sequence[str]
+    server: Server, workload: HonestWorkload, directory: Path, flags: Sequence[str]
 ) -> Iterator[Member]:
     scenario = workload.scenario
     tls = Certificates.generate(directory / "tls") if isinstance(scenario, TlsFleet) else None
@@ -169,7 +169,7 @@ def _create_members(
 
 
 def _run_clients(
-    cluster: ProcessCluster[Member], workload: Workload, events: _EventHandler
+    cluster: ProcessCluster[Member], workload: HonestWorkload, events: _EventHandler
 ) -> dict[str, int]:
     """Returns the clients' errors with their counts."""
     work = {name.replace("_", ""): size for name, size in workload.sizes.items()}
@@ -203,7 +203,7 @@ def _run_clients(
         raise RuntimeError(f"the load generator exited with status {clients.wait()}")
 
 
-def run_workload(server: Server, workload: Workload, flags: Sequence[str] = ()) -> Outcome:
+def run_workload(server: Server, workload: HonestWorkload, flags: Sequence[str] = ()) -> Outcome:
     """Runs the workload on new members, which also get `flags`, and prints the outcome."""
     _load_program()
     started_at = time.monotonic()

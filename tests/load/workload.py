@@ -69,7 +69,7 @@ class SlowFlushes:
 
 
 @dataclass(frozen=True, slots=True)
-class Workload:
+class HonestWorkload:
     """What tests/support/etcd-3.7/load does, and the cluster that it runs on."""
 
     members: int
@@ -139,7 +139,7 @@ class Workload:
         )
 
 
-def _resized(workload: Workload, positions: Mapping[str, float]) -> Workload:
+def _resized(workload: HonestWorkload, positions: Mapping[str, float]) -> HonestWorkload:
     """Sets dimensions to positions from 0 (easiest) to 1 (hardest) on a logarithmic scale."""
     sizes = dict(workload.sizes)
     for name, position in positions.items():
@@ -148,13 +148,13 @@ def _resized(workload: Workload, positions: Mapping[str, float]) -> Workload:
     return replace(workload, sizes=sizes)
 
 
-def small_workload(**sizes: int) -> Workload:
+def small_workload(**sizes: int) -> HonestWorkload:
     """Returns a gRPC workload for one member, whose other dimensions have their easiest values."""
     defaults = {name: easiest for name, (easiest, _) in RANGES.items()}
-    return Workload(1, "grpc", "none", 0, ("puts",), defaults | sizes)
+    return HonestWorkload(1, "grpc", "none", 0, ("puts",), defaults | sizes)
 
 
-def draw_workload(seed: int, memory_bytes: int, effort: float = 1.0) -> Workload:
+def draw_workload(seed: int, memory_bytes: int, effort: float = 1.0) -> HonestWorkload:
     """Returns the workload of a seed. Any 17 consecutive seeds have each scenario once."""
     random = Random(seed)
     match seed % 17:
@@ -168,7 +168,7 @@ def draw_workload(seed: int, memory_bytes: int, effort: float = 1.0) -> Workload
             return _draw_mixture(random, memory_bytes, effort)
 
 
-def _draw_tls_fleet(random: Random, effort: float) -> Workload:
+def _draw_tls_fleet(random: Random, effort: float) -> HonestWorkload:
     keys = round(10 ** random.uniform(1, 3))
     workload = small_workload(
         readers=round(effort * random.uniform(300, 700)),
@@ -182,7 +182,7 @@ def _draw_tls_fleet(random: Random, effort: float) -> Workload:
     return replace(workload, members=random.choice((1, 1, 3)), scenario=fleet)
 
 
-def _draw_cpu_quota(random: Random, effort: float) -> Workload:
+def _draw_cpu_quota(random: Random, effort: float) -> HonestWorkload:
     workload = small_workload(
         leases=round(effort * random.uniform(2500, 4000)),
         connections=random.randint(5, 30),
@@ -192,7 +192,7 @@ def _draw_cpu_quota(random: Random, effort: float) -> Workload:
     return replace(workload, scenario=quota)
 
 
-def _draw_slow_flushes(random: Random, effort: float) -> Workload:
+def _draw_slow_flushes(random: Random, effort: float) -> HonestWorkload:
     writers = random.randint(8, 32)
     event_bytes = random.randint(100_000, 500_000)
     workload = small_workload(
@@ -206,7 +206,7 @@ def _draw_slow_flushes(random: Random, effort: float) -> Workload:
     return replace(workload, members=random.choice((1, 3)), scenario=flushes)
 
 
-def _draw_mixture(random: Random, memory_bytes: int, effort: float) -> Workload:
+def _draw_mixture(random: Random, memory_bytes: int, effort: float) -> HonestWorkload:
     """Returns a workload without a scenario, which takes about `effort` times 3 to 14 s.
 
     1. It draws the cluster, the protocol, and a budget of time and memory.
@@ -218,7 +218,7 @@ def _draw_mixture(random: Random, memory_bytes: int, effort: float) -> Workload:
     members = random.choice((1, 1, 3))
     restart = f"{random.choice(('stop', 'kill'))}-"
     restart += random.choice(("leader", "follower")[:members])
-    workload = Workload(
+    workload = HonestWorkload(
         members=members,
         protocol=random.choices(("grpc", "json", "websocket"), (6, 1, 1))[0],
         restart=restart if random.random() < 0.25 else "none",
@@ -227,7 +227,7 @@ def _draw_mixture(random: Random, memory_bytes: int, effort: float) -> Workload:
         sizes={name: easiest for name, (easiest, _) in RANGES.items()},
     )
 
-    def grow(targets: Mapping[str, float], share: float) -> Workload:
+    def grow(targets: Mapping[str, float], share: float) -> HonestWorkload:
         for step in range(_STEPS, 0, -1):
             positions = {name: min(1, target * step / _STEPS) for name, target in targets.items()}
             grown = _resized(workload, positions)

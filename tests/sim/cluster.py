@@ -5,6 +5,9 @@ member must serve again within a time limit. Finally, all members must have the 
 watcher must have received every event, and every abandoned lease must have expired. A run
 with gray failures ends with one that does not heal: writes must resume, and leadership must settle.
 Other runs end on hardware that stays slow (`slowness.py`).
+
+Start at `SimulatedCluster.run_scenario`. `draw_schedule` turns a seed into a `Schedule`,
+`_inject_fault` draws each fault from it, and `heal_and_check` judges the outcome.
 """
 
 from __future__ import annotations

@@ -291,7 +291,7 @@ def in_process_server(services: Services, log: Logger) -> Server:
     )
 
 
-async def until(condition: Any, description: str) -> None:
+async def until(condition: Any, description: str = "the condition") -> None:
     """Polls `condition` until it is true. Fails the test with `description` after the timeout."""
     try:
         async with asyncio.timeout(WAIT_TIMEOUT_S):

@@ -45,16 +45,26 @@ _no_proxy_opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
 def wait_for(
-    condition: Callable[[], bool],
+    condition: Callable[[], object],
     seconds: float,
     description: str,
     interval_s: float = _POLL_INTERVAL_S,
+    retry_on: tuple[type[Exception], ...] = (),
 ) -> None:
-    """Polls `condition` until it is true. Raises TimeoutError after `seconds`."""
+    """Polls `condition` until it is true. The errors in `retry_on` count as false.
+
+    Raises TimeoutError after `seconds`. `inprocess_member.until` does the same in a coroutine.
+    """
     deadline = time.monotonic() + seconds
-    while not condition():
+    cause = None
+    while True:
+        try:
+            if condition():
+                return
+        except retry_on as error:
+            cause = error
         if time.monotonic() > deadline:
-            raise TimeoutError(f"timed out after {seconds} s waiting for: {description}")
+            raise TimeoutError(f"timed out after {seconds} s waiting for: {description}") from cause
         time.sleep(interval_s)
 
 

@@ -1,9 +1,8 @@
 """Checks the backup archive in the object store, to find the newest point that can be restored."""
 
-from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from rusd.extensions.archive.catalog import (
     OBJECT_ERRORS,
@@ -133,30 +132,20 @@ class ChainChecker:
         that the current check downloads and verifies those objects again.
         """
         self._scrub_budget_bytes = min(self._scrub_budget_bytes, 0) + _SCRUB_BYTES_PER_CHECK
-        due: list[tuple[int, int, Callable[[], object]]] = [
-            (each.check_number, each.size, partial(self._verified_segments.pop, name))
-            for name, each in self._verified_segments.items()
-        ]
-        if (
-            self._verified_base is not None
-            and self._verified_base.size <= _MAX_SCRUBBED_BASE_BACKUP_BYTES
-        ):
-            due.insert(
-                0,
-                (
-                    self._verified_base.check_number,
-                    self._verified_base.size,
-                    self._schedule_base_scrub,
-                ),
-            )
-        for check, size, evict in sorted(due, key=lambda each: each[0]):
-            if self._scrub_budget_bytes <= 0 or self._check_count - check < _SCRUB_MIN_AGE_CHECKS:
+        base = self._verified_base
+        candidates: list[tuple[str | None, _CachedVerification[Any]]] = []  # None: the base backup
+        if base is not None and base.size <= _MAX_SCRUBBED_BASE_BACKUP_BYTES:
+            candidates.append((None, base))
+        candidates += self._verified_segments.items()
+        for name, cached in sorted(candidates, key=lambda each: each[1].check_number):
+            age = self._check_count - cached.check_number
+            if self._scrub_budget_bytes <= 0 or age < _SCRUB_MIN_AGE_CHECKS:
                 return
-            self._scrub_budget_bytes -= max(size, _MIN_SCRUB_COST_BYTES)
-            evict()
-
-    def _schedule_base_scrub(self) -> None:
-        self._is_base_scrub_due = True
+            self._scrub_budget_bytes -= max(cached.size, _MIN_SCRUB_COST_BYTES)
+            if name is None:
+                self._is_base_scrub_due = True
+            else:
+                del self._verified_segments[name]
 
     def _verify_base(self, store: ObjectStore, listing: TimelineListing) -> BaseBackup:
         base = read_base_backup(store, self._keyring, listing, listing.manifests[-1])

@@ -48,13 +48,6 @@ _KEYS_PER_STEP: Final = 500
 """How many values a large transaction reads before it yields to the event loop."""
 
 
-# Not Final, so that tests can lower it even in a compiled module.
-MAX_HISTORY_STEPS = 5000
-"""The steps, of about 1 ms, after which a write's reads at past revisions give up and its response
-is dropped. The key index cannot tell their cost beforehand.
-"""
-
-
 def apply_txn(keyspace: Keyspace, plan: TxnPlan) -> WriteOutcome:
     """Applies a transaction as one revision. Raises `KeyspaceError` if it is rejected, and
     `ResponseDroppedError`.
@@ -173,7 +166,7 @@ def _prepare_slow_operations(keyspace: Keyspace, branch: TxnBranch) -> Steps[Non
     deleted: set[bytes] = set()
     writes: list[Write] = []
     changes = 0
-    history_steps = iter(range(MAX_HISTORY_STEPS))
+    history_steps = iter(range(keyspace.limits.max_history_steps))
     for operations, index in _walk_operations(branch):
         kind, request = operations[index]
         finish: Callable[[], bytes] | None = None

@@ -34,12 +34,6 @@ _BYTES_PER_KEY: Final = 1024
 _KV_OVERHEAD_BYTES: Final = 20
 _KEYS_PER_STEP: Final = 1000
 
-# Not Final, so that tests can lower it even in a compiled module.
-MAX_TXN_REVISITED_KEYS = 5_000_000
-"""The keys that a transaction may visit, beyond the number of live keys. This many take about as
-long as a request's timeout, on etcd too, during which other writes wait.
-"""
-
 
 def may_exceed_work_limit(keyspace: Keyspace, plan: TxnPlan) -> bool:
     """Returns False if `check_work_limit` would certainly pass. It visits no range's keys."""
@@ -71,7 +65,7 @@ def _scannable_bytes(keyspace: Keyspace, plan: TxnPlan) -> int:
     """Returns the stored bytes that a transaction may compare or sort by. It is negative if the
     keys of its ranges alone exceed the limit.
     """
-    remaining = keyspace.key_count + MAX_TXN_REVISITED_KEYS
+    remaining = keyspace.key_count + keyspace.limits.max_txn_revisited_keys
     for request in plan.multi_key_requests:
         remaining -= _count_visited_keys(keyspace.state, request)
     return remaining * _BYTES_PER_KEY

@@ -31,17 +31,9 @@ _HISTORY_STRIDE_DIVISOR: Final = 20
 """Controls how many old revisions are sampled to estimate their size: after n rows have been
 scanned, one in every n / `_HISTORY_STRIDE_DIVISOR` is read.
 """
-_MAX_HISTORY_STRIDE = 500  # not Final, so that tests get exact sizes from a compiled module too
-"""The largest sampling interval for estimating the size of old revisions: at least one in this many
-is read from disk.
-"""
 _READS_PER_YIELD: Final = 4
 """How many rows are read from the backend before yielding to the event loop. Each of them may wait
 for the disk.
-"""
-_TOMBSTONE_STRIDE = 100  # not Final, like `_MAX_HISTORY_STRIDE`
-"""The sampling interval for estimating the size of keys that a large range delete removed: one in
-this many is read from disk.
 """
 _MAX_PREFIX_GROUPS: Final = 100_000
 
@@ -132,6 +124,7 @@ def compute_usage(
     start, end = prefix_range(grouping.prefix)
     by_prefix: defaultdict[bytes, PrefixUsage] = defaultdict(PrefixUsage)
     tables = keyspace.backend
+    limits = keyspace.limits
     blocks = list(keyspace.state.tombstone_blocks)
     # The iterators read snapshots of the history table.
     sections = [scan(tables.history, *history_range(each, start, end)) for each in HISTORY_SECTIONS]
@@ -150,7 +143,7 @@ def compute_usage(
     scanned = 0
     for replaced in chain.from_iterable([batched(rows, _ROWS_PER_CHUNK) for rows in sections]):
         scanned += len(replaced)
-        step = max(1, min(_MAX_HISTORY_STRIDE, scanned // _HISTORY_STRIDE_DIVISOR))
+        step = max(1, min(limits.max_history_stride, scanned // _HISTORY_STRIDE_DIVISOR))
         offset = random_below(min(step, len(replaced)))
         events = [meta[:REVISION_BYTES] for _, meta in replaced[offset::step]]
         sizes = yield from _event_sizes(tables, events)
@@ -172,7 +165,7 @@ def compute_usage(
         keys = keys[first : None if end is None else bisect_left(keys, end)]
         meta_offsets = [
             first * KEY_META_BYTES + KEY_META_BYTES * offset
-            for offset in range(0, len(keys), _TOMBSTONE_STRIDE)
+            for offset in range(0, len(keys), limits.tombstone_stride)
         ]
         sizes = yield from _event_sizes(
             tables, [metas[offset : offset + REVISION_BYTES] for offset in meta_offsets]
@@ -181,7 +174,7 @@ def compute_usage(
             _add_old_revisions(
                 by_prefix[group],
                 last - first,
-                _estimate_bytes(sizes, _TOMBSTONE_STRIDE, first, last),
+                _estimate_bytes(sizes, limits.tombstone_stride, first, last),
             )
         yield from _check_limit_and_yield(by_prefix)
     return by_prefix

@@ -23,6 +23,24 @@ class KeyspaceLimits:
     journal_step_entries: int = 4096
     """How many entries' records the journal deletes at once."""
 
+    # Transactions.
+
+    max_txn_revisited_keys: int = 5_000_000
+    """The keys that a transaction may visit, beyond the number of live keys. This many take about
+    as long as a request's timeout, on etcd too, during which other writes wait.
+    """
+    max_history_steps: int = 5000
+    """The steps, of about 1 ms, after which a write's reads at past revisions give up and its
+    response is dropped. The key index cannot tell their cost beforehand.
+    """
+
+    # Size estimates, which read a sample from the disk.
+
+    max_history_stride: int = 500
+    """At least one in this many old revisions is read."""
+    tombstone_stride: int = 100
+    """One in this many keys of a large range delete is read."""
+
     # Watches.
 
     watchers_per_step: int = 256

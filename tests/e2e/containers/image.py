@@ -15,7 +15,6 @@ import shutil
 import subprocess
 import tempfile
 import threading
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -31,7 +30,7 @@ from tests.e2e.containers.dockerfile import stages
 from tests.e2e.containers.engine import DockerEngine
 from tests.e2e.suites.programs import path_from_script
 from tests.support.certificates import Certificates
-from tests.support.members import Member
+from tests.support.members import Member, wait_for
 
 _TIMEOUT_S: Final = 60.0
 _BASE_IMAGE: Final = dict(stages()[0])["ARG"].replace("PYTHON=", "python:")
@@ -483,16 +482,15 @@ def _leader(engine: DockerEngine) -> str:
 
 def _retry_until(expected: str, output: Callable[[], str]) -> str:
     """Retries a command until it succeeds and prints `expected`, and returns the output."""
-    deadline = time.monotonic() + _TIMEOUT_S
-    while True:
-        try:
-            if expected in (text := output()):
-                return text
-        except RuntimeError as error:  # quotes the command, which may contain `expected`
-            text = str(error)
-        if time.monotonic() > deadline:
-            raise TimeoutError(f"no {expected!r} after {_TIMEOUT_S:.0f} s: {text}")
-        time.sleep(0.1)
+    outputs = []
+
+    def is_printed() -> bool:
+        outputs.append(output())
+        assert expected in outputs[-1], outputs[-1]
+        return True
+
+    wait_for(is_printed, _TIMEOUT_S, repr(expected), 0.1, (RuntimeError, AssertionError))
+    return outputs[-1]
 
 
 def main() -> None:

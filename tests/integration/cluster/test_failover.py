@@ -21,7 +21,7 @@ _REMOVED: Final = "permanently removed"
 
 
 @pytest.mark.quick
-def test_failover_from_a_killed_leader_precedes_the_election_timeout(tmp_path: Path) -> None:
+def test_killed_leader_fails_over_early_and_rejoins_from_an_outdated_disk(tmp_path: Path) -> None:
     flags = ("--election-timeout=40000",)
     with running_cluster(rusd_command(), tmp_path, flags=flags) as cluster:
         leader = cluster.leader()

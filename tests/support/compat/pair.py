@@ -274,7 +274,7 @@ def _compare_controls(pair: _StreamPair, known: int, at_most: int) -> list[rpc.W
 
 
 def assert_same(expected: object, actual: object) -> None:
-    """Raises DifferenceError unless the results of both servers are equal, and come from servers."""
+    """Raises DifferenceError unless both servers have responded, and their results are equal."""
     text = str(expected) if getattr(expected, "response", None) is None else ""
     if text.startswith("UNAVAILABLE") and "etcdserver" not in text:
         raise DifferenceError(f"the reference is down: {text}")

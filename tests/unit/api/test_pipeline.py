@@ -116,7 +116,7 @@ def holding(member: RunningMember, wait: str) -> Iterator[Callable[[], object]]:
         is_busy = False
 
 
-class Lab:
+class SlowMember:
     """A member on which every call is slow, and an HTTP/2 connection of the user `admin`."""
 
     def __init__(self, member: RunningMember, log: CapturedLog) -> None:
@@ -203,7 +203,7 @@ async def test_every_rpc_that_waits_is_treated_alike(tmp_path: Path, event: str)
         assert served == {
             x for x in listed if EXTENSIONS or not x.startswith(("Insight", "Standby"))
         }
-        lab = Lab(member, log)
+        lab = SlowMember(member, log)
         await member.request(rpc.LeaseGrantRequest(ID=1, TTL=1000))
         await member.request(rpc.PutRequest(key=b"k" * 20_000, lease=1))
         await lab.users.set_up()
@@ -222,7 +222,7 @@ async def test_paused_range_stream_ends_only_if_its_own_user_is_deleted(
     monkeypatch.setattr("rusd.api.pipeline._MAX_STREAM_PAUSE_S", max_pause_s)
     log = CapturedLog(tmp_path / "log")
     async with running(tmp_path / "data", log=log.log) as member:
-        lab = Lab(member, log)
+        lab = SlowMember(member, log)
         for number in range(12):
             await member.request(rpc.PutRequest(key=b"k%d" % number, value=bytes(1 << 20)))
         await lab.users.set_up()

@@ -109,6 +109,7 @@ def test_cached_jwt_expires(tmp_path: Path) -> None:
     tokens = hs256(tmp_path, clock)
     token = tokens.sign(ALICE)
     assert tokens.resolve(token) == ALICE
+    assert tokens.resolve(token) is tokens.resolve(token), "it is verified only once"
     clock.offset_s = 299
     assert tokens.resolve(token) == ALICE
     clock.offset_s = 301

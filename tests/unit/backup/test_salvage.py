@@ -359,6 +359,7 @@ def test_salvage_keeps_auth_enabled_or_says_that_it_is_disabled(tmp_path: Path) 
     assert items == source.items
     assert not source.is_auth_enabled_in_snapshot()
     assert any("AUTHENTICATION IS DISABLED" in line for line in report.losses)
+    assert {"users may be missing", "roles may be missing"} <= set(report.losses)
 
 
 def test_salvage_without_a_manifest_uses_all_files_and_says_so(source: SalvageSource) -> None:

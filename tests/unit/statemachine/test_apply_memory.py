@@ -3,6 +3,7 @@
 import tracemalloc
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -10,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 from rusd import is_compiled
-from rusd.mvcc.execution import ranges, txn, write_estimate
+from rusd.mvcc.execution import ranges, txn
 from rusd.mvcc.execution.ranges import read_range
 from rusd.mvcc.execution.read_only_txn import read_only_txn
 from rusd.mvcc.store.errors import (
@@ -273,11 +274,9 @@ def test_rejected_transaction_leaves_no_staged_tombstones(
     assert member.hash() == other.hash()
 
 
-def test_committed_transaction_beyond_the_work_limit_is_applied(
-    member: StateMachine, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_committed_transaction_beyond_the_work_limit_is_applied(member: StateMachine) -> None:
     member.keyspace.limits = limits_with_rules(max_small_request_keys=1)
-    monkeypatch.setattr(write_estimate, "MAX_TXN_REVISITED_KEYS", 1)
+    member.keyspace.limits = replace(member.keyspace.limits, max_txn_revisited_keys=1)
     with allocating_at_most(MEMORY_BYTES):
         assert not member.apply(transaction(*[DELETE_ALL, read_all()] * 50), is_awaited=False)
     assert not member.keyspace.key_count

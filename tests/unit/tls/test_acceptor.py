@@ -5,7 +5,7 @@ import os
 import socket
 import ssl
 import threading
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from itertools import count, pairwise
@@ -25,6 +25,7 @@ from rusd.wire import round_robin
 from tests.support.files import count_readable
 from tests.support.gc_cycles import find_cyclic_garbage
 from tests.support.heap import allocated_bytes
+from tests.support.inprocess_member import until
 from tests.support.tls.certificates import (
     TIMEOUT_S,
     CapturedLog,
@@ -77,7 +78,7 @@ class TlsListener:
         """Connects a client, and returns the protocol that serves it."""
         before = len(self.accepted)
         await create_dialer(self._settings, self._logs.log).connect("localhost", self.port, client)
-        await wait_until(lambda: len(self.accepted) > before)
+        await until(lambda: len(self.accepted) > before)
         return self.accepted[-1]
 
 
@@ -99,11 +100,6 @@ async def listening(
     finally:
         server.close()
         listener.acceptor.stop()
-
-
-async def wait_until(done: Callable[[], bool]) -> None:
-    while not done():
-        await asyncio.sleep(0.01)
 
 
 class Collector(Echo):
@@ -175,11 +171,11 @@ async def test_transport_reports_buffer_size_and_pauses_writer(
         client.transport.set_write_buffer_limits(1 << 20, 1 << 18)
         client.transport.write(bytes(32 << 20))
         assert client.transport.get_write_buffer_size() > 16 << 20
-        await wait_until(lambda: client.events == ["pause"])
+        await until(lambda: client.events == ["pause"])
         await asyncio.sleep(0.05)
         assert client.transport.get_write_buffer_size() > 1 << 20
         reader.transport.resume_reading()
-        await wait_until(lambda: client.events == ["pause", "resume"])
+        await until(lambda: client.events == ["pause", "resume"])
         client.transport.abort()
         await reader.lost.wait()
 
@@ -353,7 +349,7 @@ async def test_acceptor_reloads_certificate_and_ca_for_new_handshakes(
         context.load_cert_chain(certs.path("next.crt"), certs.path("next.key"))
         assert not await is_rejected(listener, context)
         kept.transport.write(b"still here")
-        await wait_until(lambda: kept.received == b"still here")
+        await until(lambda: kept.received == b"still here")
         kept.transport.close()
 
 
@@ -430,7 +426,7 @@ async def test_transport_reads_nothing_until_opened(
     assert waiting > 16 << 20
     admitted = Collector()
     accepted.open(admitted)
-    await wait_until(lambda: len(admitted.received) == 32 << 20)
+    await until(lambda: len(admitted.received) == 32 << 20)
     client.transport.close()
     server.close()
 
@@ -455,7 +451,7 @@ async def test_acceptor_drops_connection_closed_during_address_check(
         next(iter(pending)).abort()  # as after a reset
         await client.lost.wait()
         left.set()
-        await wait_until(lambda: not pending)
+        await until(lambda: not pending)
         assert not listener.accepted
         other = await listener.connect(Collector())
         other.transport.close()
@@ -485,7 +481,7 @@ async def test_dialer_reloads_changed_certificate(
         for count in (1, 2):
             client = Collector()
             await dials.connect("localhost", listener.port, client)
-            await wait_until(lambda count=count: len(listener.accepted) == count)  # type: ignore[misc]
+            await until(lambda count=count: len(listener.accepted) == count)
             shown = listener.accepted[-1].transport.ssl.getpeercert() or {}
             serials.add(shown["serialNumber"])
             client.transport.close()
@@ -500,7 +496,7 @@ async def test_transport_hands_connection_to_thread_and_back(
     async with listening(certs.peer_config(), logs) as listener:
         other = await listener.connect(client := Collector())
         other.transport.write(b"from the loop")
-        await wait_until(lambda: client.received == b"from the loop")
+        await until(lambda: client.received == b"from the loop")
 
         def use() -> bytes:
             blocking = client.transport.to_blocking_socket()
@@ -517,7 +513,7 @@ async def test_transport_hands_connection_to_thread_and_back(
 
         assert await asyncio.to_thread(use) == content
         client.transport.write(b"the loop again")
-        await wait_until(lambda: other.received.endswith(b"the loop again"))
+        await until(lambda: other.received.endswith(b"the loop again"))
         client.transport.close()
         await other.lost.wait()
 
@@ -606,7 +602,7 @@ async def test_tls_connection_keeps_no_buffer_after_a_large_message(
 
     async def echo_once(client: Echo) -> None:
         server = await listener.connect(client)
-        await wait_until(lambda: client.received == message)
+        await until(lambda: client.received == message)
         client.received = b""
         server.received = b""
 

@@ -22,7 +22,7 @@ def counts(running: RunningServer) -> CallCounts:
 
 
 def wait_until(done: Callable[[], object]) -> None:
-    wait_for(lambda: bool(done()), TIMEOUT_S, "the counts")
+    wait_for(done, TIMEOUT_S, "the counts")
 
 
 def finished_by_code(found: CallCounts, path: bytes) -> dict[int, int]:

@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from rusd.mvcc.execution import txn_executor
 from rusd.mvcc.execution.txn import TxnPlan, WriteOutcome
 from rusd.mvcc.execution.txn import put as apply_put
 from rusd.mvcc.execution.txn_executor import apply_txn, delete_range
@@ -214,10 +213,8 @@ def test_large_compare_fetches_only_its_uncached_values_from_a_slow_disk(
         assert (disk.row_count, disk.has_blocked) == (row_count, False)
 
 
-def test_only_reads_at_past_revisions_count_towards_the_step_limit(
-    keyspace: Keyspace, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(txn_executor, "MAX_HISTORY_STEPS", 2)
+def test_only_reads_at_past_revisions_count_towards_the_step_limit(keyspace: Keyspace) -> None:
+    keyspace.limits = replace(keyspace.limits, max_history_steps=2)
     put_numbered(keyspace, 1)
     current = RangeRequest(key=b"k", range_end=b"l")
     past = RangeRequest(key=b"z", revision=1)

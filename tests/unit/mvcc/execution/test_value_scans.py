@@ -1,12 +1,10 @@
 """A transaction's work is bounded by the bytes that it reads, even if it covers few keys."""
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from rusd.api import errors
-from rusd.mvcc.execution import txn_executor, write_estimate
 from rusd.mvcc.execution.txn import TxnPlan
 from rusd.mvcc.execution.txn_executor import apply_txn
 from rusd.pb import rpc_pb2 as rpc
@@ -42,11 +40,9 @@ async def test_txn_that_scans_too_many_bytes_is_not_proposed(tmp_path: Path) -> 
             assert (await member.request(request)).succeeded
 
 
-async def test_txn_is_charged_only_for_the_keys_that_it_visits(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(write_estimate, "MAX_TXN_REVISITED_KEYS", 10)
+async def test_txn_is_charged_only_for_the_keys_that_it_visits(tmp_path: Path) -> None:
     async with running(tmp_path, environment=with_rules(max_small_request_keys=1)) as member:
+        member.keyspace.limits = replace(member.keyspace.limits, max_txn_revisited_keys=10)
         await member.request_all(*(put(b"a%02d" % number) for number in range(50)))
 
         def read(**options: Any) -> rpc.RangeRequest:
@@ -61,10 +57,10 @@ async def test_txn_is_charged_only_for_the_keys_that_it_visits(
 
 
 async def test_write_that_reads_too_much_history_is_applied_without_a_response(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path,
 ) -> None:
-    monkeypatch.setattr(txn_executor, "MAX_HISTORY_STEPS", 10)
     async with running(tmp_path) as member:
+        member.keyspace.limits = replace(member.keyspace.limits, max_history_steps=10)
         await member.request(put(b"a"))
         past = rpc.RangeRequest(key=b"a", revision=2)
         assert (await member.request(txn(put(b"z"), past))).succeeded
@@ -73,10 +69,10 @@ async def test_write_that_reads_too_much_history_is_applied_without_a_response(
 
 
 async def test_work_limit_counts_only_the_scanned_values_and_needs_permission(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path,
 ) -> None:
-    monkeypatch.setattr(write_estimate, "MAX_TXN_REVISITED_KEYS", 10)
     async with running(tmp_path) as member:
+        member.keyspace.limits = replace(member.keyspace.limits, max_txn_revisited_keys=10)
         await member.request_all(put(b"a"), put(b"b", 1 << 20))
         request = txn(put(b"z"), compare=[_COMPARE])
         assert (await member.request(request)).succeeded

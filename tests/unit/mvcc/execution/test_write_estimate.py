@@ -1,10 +1,10 @@
 """The estimated cost of a write, and the limit on a transaction's work."""
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
-from rusd.mvcc.execution import write_estimate
 from rusd.mvcc.execution.fast_path import CompareAndWrite
 from rusd.mvcc.execution.txn import TxnPlan
 from rusd.mvcc.execution.write_estimate import (
@@ -74,9 +74,7 @@ def test_no_layout_hides_a_large_value_from_the_samples_of_successive_revisions(
         assert sorted(sizes) == [64 * 30, 64 * 30 + 2 * 6400]
 
 
-def test_work_limit_counts_the_visited_keys_and_the_scanned_kibibytes(
-    keyspace: Keyspace, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_work_limit_counts_the_visited_keys_and_the_scanned_kibibytes(keyspace: Keyspace) -> None:
     put_numbered(keyspace, 1100, 1024)
     listing = RangeRequest(**_ALL)
     for request, revisited_keys in (
@@ -85,10 +83,10 @@ def test_work_limit_counts_the_visited_keys_and_the_scanned_kibibytes(
         (txn(listing, compare=[Compare(key=_KEY, target="VALUE")] * 2), 2),
     ):
         plan = TxnPlan(request)
-        monkeypatch.setattr(write_estimate, "MAX_TXN_REVISITED_KEYS", revisited_keys)
+        keyspace.limits = replace(keyspace.limits, max_txn_revisited_keys=revisited_keys)
         assert not may_exceed_work_limit(keyspace, plan)
         list(check_work_limit(keyspace, plan))
-        monkeypatch.setattr(write_estimate, "MAX_TXN_REVISITED_KEYS", revisited_keys - 1)
+        keyspace.limits = replace(keyspace.limits, max_txn_revisited_keys=revisited_keys - 1)
         assert may_exceed_work_limit(keyspace, plan)
         with pytest.raises(TooManyKeysError):
             list(check_work_limit(keyspace, plan))

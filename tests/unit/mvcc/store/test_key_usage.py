@@ -1,5 +1,6 @@
 """Usage by prefix has exact counts, and sizes that are estimated from each prefix's samples."""
 
+from dataclasses import replace
 from itertools import groupby
 from statistics import mean
 
@@ -65,9 +66,7 @@ def test_sizes_are_estimated_from_every_third_row(
     """A group without a sample is estimated from all samples."""
     monkeypatch.setattr(key_usage, "_MAX_SAMPLED_KEYS", 4)
     monkeypatch.setattr(key_usage, "_HISTORY_STRIDE_DIVISOR", 2)
-    monkeypatch.setattr(key_usage, "_MAX_HISTORY_STRIDE", 3)
-    monkeypatch.setattr(key_usage, "_TOMBSTONE_STRIDE", 3)
-    store.keyspace.limits = KEYSPACE_LIMITS
+    store.keyspace.limits = replace(KEYSPACE_LIMITS, max_history_stride=3, tombstone_stride=3)
     keys = [b"p%c/%d" % (group, number) for number, group in enumerate(b"abbbbcdddd")]
     store.put(b"a", b"b", b"z")
     for number, key in enumerate(keys):

@@ -30,6 +30,7 @@ from rusd.mvcc.store.errors import (
 )
 from rusd.mvcc.store.events import Record, encode_tombstone, read_events
 from rusd.mvcc.store.keyspace import DISCARDED_CHANGES, Keyspace, newest_revision, oldest_revision
+from rusd.mvcc.store.limits import KeyspaceLimits
 from rusd.mvcc.store.metadata import ConsistentIndex, DurableLogPosition
 from rusd.mvcc.store.rows import KEY_META_BYTES
 from rusd.mvcc.store.state import KeyMeta
@@ -65,7 +66,13 @@ from tests.support.prefix_quota_requests import put, txn
 RANGE_ALL_KEYS = RangeRequest(key=b"\x00", range_end=b"\x00")
 
 
-_LIMITS = limits_with_rules(max_unprepared_keys=1, staged_keys_per_step=5, max_block_keys=2)
+# The model has exact sizes, so the usage scan must sample every row.
+_LIMITS = limits_with_rules(
+    KeyspaceLimits(max_history_stride=1, tombstone_stride=1),
+    max_unprepared_keys=1,
+    staged_keys_per_step=5,
+    max_block_keys=2,
+)
 open_harness = partial(KeyspaceHarness, limits=_LIMITS)
 
 
@@ -75,9 +82,6 @@ def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(read_view, "_MAX_IN_MEMORY_RANGE_KEYS", 3)
     monkeypatch.setattr(historical_view, "_ROWS_PER_CHECK", 2)
     monkeypatch.setattr(historical_view, "_KEYS_PER_PART", 3)
-    # The model has exact sizes, so the usage scan must sample every row.
-    monkeypatch.setattr(key_usage, "_MAX_HISTORY_STRIDE", 1)
-    monkeypatch.setattr(key_usage, "_TOMBSTONE_STRIDE", 1)
     if is_compiled():
         return  # that build inlines what follows, and is tested with the real sizes
     monkeypatch.setattr(ranges, "_STREAM_CHUNK_BYTES", 200)

@@ -1,6 +1,7 @@
 """Streaming calls: messages in both directions, half-close, reset, errors and backpressure."""
 
 import asyncio
+import time
 
 import pytest
 
@@ -48,6 +49,17 @@ def test_reset_closes_stream_exactly_once(shared_server: RunningServer) -> None:
     while shared_server.server._connections:
         shared_server.run(lambda: None)
     assert ("closed", "") not in list(shared_server.service.events.queue)
+
+
+def test_deadline_counts_from_the_arrival_of_its_call() -> None:
+    with serving() as running, RawClient(running.port) as client:
+        client.open("/test.Test/Silent")
+        running.service.expect(("open", ""))
+        sent_at = time.monotonic()
+        client.open("/test.Test/Silent", ("grpc-timeout", "1H"))
+        (calls,) = [each.calls for each in running.server.connections]
+        wait_for(lambda: calls.next_deadline != NO_DEADLINE, TIMEOUT_S, "the deadline")
+        assert sent_at <= calls.next_deadline - 3600 <= time.monotonic()
 
 
 def test_disconnect_and_deadline_close_streams(shared_server: RunningServer) -> None:
