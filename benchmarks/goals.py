@@ -388,7 +388,6 @@ DEFICIT_CAUSES: Final = {
     **{f"everyday-keep-alive-300-{each}": _CONFIRMED for each in ("cpu", "p50", "p99")},
     **{f"everyday-{kind}-200-p50": _LOW_RATE for kind in ("mix", "update", "event")},
     "everyday-event-200-cpu": _LOW_RATE,
-    "everyday-event-200-p99": "Unknown. In each round it is the sixth slowest of 600 requests.",
     **{
         f"everyday-{kind}-1000-{figure}": "Unknown. The members alone use over one core of two."
         for kind in ("mix", "update")

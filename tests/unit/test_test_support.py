@@ -59,7 +59,7 @@ def test_testing_page_shows_the_recorded_results_of_all_jobs() -> None:
     assert all(SOAK_RESULTS.descriptions.values())
     page = (SOAK_RESULTS.root / "docs/testing.md").read_text()
     assert page == SOAK_RESULTS.render(), "run python -m tests.support.jobs page"
-    shown = re.findall(r"^\| `(\S+)` \|", page, re.MULTILINE)
+    shown = re.findall(r"^\| `([a-z-]+)` \|", page, re.MULTILINE)
     assert sorted(shown) == sorted({*map(job_of, SOAK_RESULTS.descriptions)}), (
         "each job must match one marker"
     )
