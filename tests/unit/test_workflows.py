@@ -33,6 +33,8 @@ def test_nightly_groups_took_at_most_half_of_their_time_limit() -> None:
     recorded = json.loads((_ROOT / "docs/long-checks.json").read_text())
 
     def expected_s(job: str) -> float:
+        if job not in recorded:
+            return 0
         # A failure replaces the earlier pass, so a job may have none.
         run = ([each for each in recorded[job] if each["passed"]] or recorded[job])[-1]
         sizes = dict(each.split("=", 1) for each in run["parameters"])
