@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 from coverage import Coverage
 
+from tests.support.branch_coverage import CURRENT_TEST_VARIABLE
+
 
 def costs_file(data_file: Path) -> Path:
     """Returns the file that has a line `SECONDS NODE_ID` for each test."""
@@ -19,8 +21,12 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
     coverage = Coverage.current()
     assert coverage is not None, "run pytest with `coverage run`"
     coverage.switch_context(item.nodeid)
+    data_file = Path(os.environ["COVERAGE_FILE"])
+    current = data_file.with_name(f"current-{os.getpid()}")
+    current.write_text(item.nodeid)
+    os.environ[CURRENT_TEST_VARIABLE] = str(current)
     started_at = time.monotonic()
     result = yield
-    with costs_file(Path(os.environ["COVERAGE_FILE"])).open("a") as costs:
+    with costs_file(data_file).open("a") as costs:
         costs.write(f"{time.monotonic() - started_at} {item.nodeid}\n")
     return result

@@ -16,6 +16,8 @@ from typing import Any, Final
 
 from coverage import Coverage, CoveragePlugin
 
+CURRENT_TEST_VARIABLE: Final = "RUSD_TEST_CURRENT_FILE"
+"""Names a file with the running test's ID. A fork server would keep an outdated variable."""
 _SAVE_AND_DIE: Final = signal.SIGXCPU
 """A signal that neither rusd nor the tests use."""
 _SAVE_TIMEOUT_S: Final = 5.0
@@ -26,17 +28,16 @@ _real_kill: Final = os.kill
 
 class _StartingTest(CoveragePlugin):
     def dynamic_context(self, frame: FrameType) -> str | None:
-        # Not at import, which a fork server does once for many tests.
-        if frame.f_code.co_name != "main" or frame.f_globals.get("__name__") != "rusd.cli":
+        if frame.f_code.co_name != "run" or frame.f_globals.get("__name__") != "rusd.server.run":
             return None
-        return os.environ.get("PYTEST_CURRENT_TEST", "").rpartition(" (")[0] or None
+        return Path(os.environ[CURRENT_TEST_VARIABLE]).read_text()
 
 
 def coverage_init(registry: Any, _options: object) -> None:
     """Installs the plugin. coverage.py calls this in every measured process."""
     if "COVERAGE_FILE" not in os.environ:
         return
-    if "PYTEST_CURRENT_TEST" in os.environ:
+    if CURRENT_TEST_VARIABLE in os.environ:
         registry.add_dynamic_context(_StartingTest())
     directory = Path(os.environ["COVERAGE_FILE"]).parent
 

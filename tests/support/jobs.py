@@ -101,8 +101,7 @@ _SOAK_TEST_DIRECTORIES: Final = (
     "tests/compat", "tests/integration/cluster", "tests/integration/standby", "tests/sim",
 )  # fmt: skip
 _GUARD_TESTS: Final = (
-    "tests/unit", "tests/faults", "tests/integration/client", "tests/integration/helm",
-    "tests/integration/standby",
+    "tests/unit", "tests/integration/client", "tests/integration/helm", "tests/integration/standby",
     *(f"tests/integration/cluster/test_{name}.py"
       for name in ("conflicts", "object_store", "read_replica", "startup_guards")),
     *(f"tests/sim/test_{name}.py"
