@@ -119,9 +119,9 @@ matrix: $(READY)  ## simulate all combinations of disk states and start orders
 	$(BIN)/python -m tests.sim.matrix
 
 .PHONY: spec
-# It needs Java. ONLY: these checks. TLA2TOOLS: another jar.
-spec:  ## model-check the TLA+ specification of Raft
-	$(or $(PYTHON),python3) -m tests.spec $(ONLY)
+# It needs Java. ONLY: these checks, or the traces of these seeds. TLA2TOOLS: another jar.
+spec: $(TESTABLE)  ## check Raft's TLA+ specification, and the code against it
+	$(BIN)/python -m tests.spec $(ONLY)
 
 # ONLY: these jobs of tests/support/jobs.py. MINUTES: the time for each simulation.
 soak: $(READY)  ## run the long checks, and record their results

@@ -1,7 +1,8 @@
 -------------------------------- MODULE Raft --------------------------------
 (***************************************************************************)
 (* Raft as rusd runs it. `make spec` checks it on the bounds in models.py, *)
-(* and docs/concepts/specification.md says what it leaves out.             *)
+(* and Trace.tla compares the code with it. docs/concepts/specification.md *)
+(* says what it leaves out.                                                *)
 (*                                                                         *)
 (* A "Code:" line names functions in the package rusd.                     *)
 (*                                                                         *)
@@ -17,10 +18,12 @@ CONSTANTS
     InitialVoters,
     Slow,           \* These fsync and apply in steps of their own, and crash at any time.
     Readers,        \* These serve linearizable reads.
+    Detailed,       \* FALSE omits overlapping fsyncs and some minor steps, to allow larger bounds.
     MaxTerm,
     MaxIndex,
     MaxWrites,      \* per log
     MaxChanges,     \* per log
+    MaxSubmitted,   \* WAL writes in flight, per member
     None
 
 VARIABLES
@@ -67,9 +70,10 @@ IsUpToDate(index, term, log) ==
 
 WalState(n) == [term |-> n.term, vote |-> n.vote, log |-> n.log, commit |-> n.commit]
 
-\* `held` is Ready.messages_after_sync: the messages that wait for the next fsync.
+\* `held` is Ready.messages_after_sync: the messages that wait for the next write to be durable.
+\* `writes` are submitted but not durable, oldest first. Each has a `wal` and its own `held`.
 Started(wal, applied) ==
-    wal @@ [role |-> "follower", applied |-> applied, wal |-> wal, held |-> {}]
+    wal @@ [role |-> "follower", applied |-> applied, wal |-> wal, held |-> {}, writes |-> <<>>]
 
 Init ==
     /\ node = [s \in Members |-> Started([term |-> 0, vote |-> None, log |-> <<>>, commit |-> 0], 0)]
@@ -83,8 +87,9 @@ Init ==
 \* A new commit index is written only along with something else, unless it commits a change.
 \* Code: raft.raw_node.RawNode.ready, raft.raw_node.RawNode._must_write_hard_state
 MustWrite(n) ==
-    \/ <<n.term, n.vote, n.log>> # <<n.wal.term, n.wal.vote, n.wal.log>>
-    \/ HasChange(n.log, n.wal.commit, n.commit)
+    LET last == IF n.writes = <<>> THEN n.wal ELSE n.writes[Len(n.writes)].wal
+    IN  \/ <<n.term, n.vote, n.log>> # <<last.term, last.vote, last.log>>
+        \/ HasChange(n.log, last.commit, n.commit)
 
 \* Gives s the state n. Sends `now` at once, and `afterSync` when n is durable.
 \* Code: node.replica.Replica._handle_ready
@@ -93,17 +98,32 @@ Step(s, state, now, afterSync) ==
         /\ IF s \in Slow /\ MustWrite(n)
            THEN /\ node' = [node EXCEPT ![s] = [n EXCEPT !.held = (@ \cup afterSync) \ sent]]
                 /\ sent' = sent \cup now
+           ELSE IF n.writes # <<>>
+           THEN /\ node' = [node EXCEPT ![s] =
+                        [n EXCEPT !.writes[Len(n.writes)].held = (@ \cup afterSync) \ sent]]
+                /\ sent' = sent \cup now
            ELSE /\ node' = [node EXCEPT ![s] =
                         IF s \in Slow THEN [n EXCEPT !.held = {}]
                         ELSE [n EXCEPT !.wal = WalState(n), !.applied = n.commit]]
                 /\ sent' = sent \cup now \cup n.held \cup afterSync
         /\ acknowledged' = Max(acknowledged, node'[s].applied)
 
-\* The entries and the hard state are one atomic frame.
-\* Code: node.wal_writer.WalWriter.submit, storage.wal.Wal.sync, raft.raw_node.RawNode.advance
+\* The member continues during the write, and may even replace the entries in it.
+\* Code: node.replica.Replica._start_write, node.wal_writer.WalWriter.submit
+SubmitWrite(s, n) ==
+    /\ Detailed /\ MustWrite(n) /\ Len(n.writes) < MaxSubmitted
+    /\ LET write == [wal |-> WalState(n), held |-> n.held]
+       IN  Step(s, [n EXCEPT !.writes = Append(@, write), !.held = {}], {}, {})
+    /\ UNCHANGED <<read, wins, committed, staleRead>>
+
+\* The entries and the hard state of the oldest k writes are one atomic frame.
+\* Code: node.wal_writer.WalWriter._run_thread, storage.wal.Wal.sync, raft.raw_node.RawNode.advance
 Fsync(s, n) ==
-    /\ MustWrite(n)
-    /\ Step(s, [n EXCEPT !.wal = WalState(n)], {}, {})
+    /\ IF Detailed
+       THEN \E k \in DOMAIN n.writes :
+            Step(s, [n EXCEPT !.wal = n.writes[k].wal, !.writes = SubSeq(@, k + 1, Len(@))],
+                 UNION {n.writes[j].held : j \in 1..k}, {})
+       ELSE MustWrite(n) /\ Step(s, [n EXCEPT !.wal = WalState(n)], {}, {})
     /\ UNCHANGED <<read, wins, committed, staleRead>>
 
 \* Applies an entry and responds to its clients. Only a change waits for the local fsync.
@@ -161,36 +181,37 @@ HasPendingChange(n) ==
     \E i \in (n.applied + 1)..Len(n.log) : n.log[i].kind = "change" \/ n.log[i].term < n.term
 
 \* Adds or removes one voter. A leader that removes itself leads on, but does not count.
+\* The voters stay the same if the change is about a learner or a URL, or is rejected when applied.
 \* Code: raft.leader.Leader._check_conf_changes, raft.confchange.apply_change
 ProposeChange(s, n) ==
     /\ n.role = "leader" /\ Count(n.log, "change") < MaxChanges
     /\ s \in Voters(n)
     /\ ~HasPendingChange(n)
-    /\ \E v \in Members :
-        LET old == VotersAt(n.log, Len(n.log))
-            new == IF v \in old THEN old \ {v} ELSE old \cup {v}
-        IN  new # {} /\ AppendEntry(s, n, "change", new)
+    /\ LET old == VotersAt(n.log, Len(n.log))
+           changed == {IF v \in old THEN old \ {v} ELSE old \cup {v} : v \in Members}
+       IN  \E new \in changed \cup (IF Detailed THEN {old} ELSE {}) :
+            new # {} /\ AppendEntry(s, n, "change", new)
     /\ UNCHANGED <<read, wins, committed, staleRead>>
 
 \* Receives entry i. A longer APPEND is several such steps, and an empty one repeats an entry.
+HandleEntry(s, n, m, i) ==
+    /\ m.term > n.term \/ (m.term = n.term /\ n.role # "leader")
+    /\ LET isKnown == Matches(n.log, m.log, i)
+           next == [InTerm(n, m.term) EXCEPT
+                       !.role = "follower",
+                       !.log = IF isKnown THEN @ ELSE Append(Prefix(@, i - 1), m.log[i]),
+                       !.commit = Max(@, Min(m.commit, i))]
+           acks == {Ack(s, m.term, j) : j \in 1..i}
+       IN  /\ Matches(n.log, m.log, i - 1)
+           /\ ~isKnown => i > n.commit
+           \* A duplicate can only raise the commit index, which LearnCommit does too.
+           /\ ~Detailed => Ack(s, m.term, i) \notin sent
+           /\ Step(s, next, {}, acks)
+    /\ UNCHANGED <<read, wins, committed, staleRead>>
+
 \* Code: raft.core.RaftCore._on_append, raft.log.RaftLog.merge
 HandleAppend(s, n) ==
-    /\ \E m \in sent :
-        /\ m.type = "append"
-        /\ m.term > n.term \/ (m.term = n.term /\ n.role # "leader")
-        /\ \E i \in DOMAIN m.log :
-            LET isKnown == Matches(n.log, m.log, i)
-                next == [InTerm(n, m.term) EXCEPT
-                            !.role = "follower",
-                            !.log = IF isKnown THEN @ ELSE Append(Prefix(@, i - 1), m.log[i]),
-                            !.commit = Max(@, Min(m.commit, i))]
-                acks == {Ack(s, m.term, j) : j \in 1..i}
-            IN  /\ Matches(n.log, m.log, i - 1)
-                /\ isKnown \/ i > n.commit
-                \* A duplicate can only raise the commit index, which LearnCommit does too.
-                /\ Ack(s, m.term, i) \notin sent
-                /\ Step(s, next, {}, acks)
-    /\ UNCHANGED <<read, wins, committed, staleRead>>
+    \E m \in sent : m.type = "append" /\ \E i \in DOMAIN m.log : HandleEntry(s, n, m, i)
 
 \* The quorum need not include the leader, whose own copy counts once it is fsynced.
 \* Code: raft.leader.Leader.maybe_commit, raft.leader.Leader.on_own_log_durable
@@ -248,8 +269,16 @@ GrantVote(s, n) ==
 \* Code: raft.core.RaftCore.step, raft.core.RaftCore.become_follower
 LearnTerm(s, n) ==
     /\ \E term \in (n.term + 1)..MaxTerm :
-        /\ \E v \in Members : node[v].term >= term
+        \* A pre-vote or its rejection may reveal a term that its sender then loses in a crash.
+        /\ ~Detailed => \E v \in Members : node[v].term >= term
         /\ Step(s, InTerm(n, term), {}, {})
+    /\ UNCHANGED <<read, wins, committed, staleRead>>
+
+\* Without a new term: a leader fails CheckQuorum or is removed, or a candidate gives up.
+\* Code: raft.core.RaftCore.become_follower, raft.core.RaftCore.become_pre_candidate
+StepDown(s, n) ==
+    /\ Detailed /\ n.role # "follower"
+    /\ Step(s, [n EXCEPT !.role = "follower"], {}, {})
     /\ UNCHANGED <<read, wins, committed, staleRead>>
 
 \* Code: raft.core.RaftCore._count_vote, raft.core.RaftCore.own_vote_counts
@@ -270,7 +299,7 @@ BecomeLeader(s, n) ==
 \* Code: node.linearizable_read.ReadIndexBatcher._start_round, raft.core.RaftCore.read_index
 RequestRead(s, n) ==
     /\ s \in Readers /\ read = None
-    /\ acknowledged > 0  \* an earlier read cannot be stale
+    /\ ~Detailed => acknowledged > 0  \* an earlier read cannot be stale
     /\ read' = [type |-> "request", term |-> n.term, from |-> s, needs |-> acknowledged]
     /\ UNCHANGED <<node, sent, wins, committed, acknowledged, staleRead>>
 
@@ -315,6 +344,7 @@ ReadAsOnlyVoter(s, n) ==
 
 -----------------------------------------------------------------------------
 Next == \E s \in Members : \E n \in {node[s]} :
+    \/ SubmitWrite(s, n)
     \/ Fsync(s, n)
     \/ Apply(s, n)
     \/ CrashAndRestart(s, n)
@@ -326,6 +356,7 @@ Next == \E s \in Members : \E n \in {node[s]} :
     \/ Campaign(s, n)
     \/ GrantVote(s, n)
     \/ LearnTerm(s, n)
+    \/ StepDown(s, n)
     \/ BecomeLeader(s, n)
     \/ RequestRead(s, n)
     \/ HandleRead(s, n)

@@ -1,10 +1,13 @@
 """The bounds on which TLC checks Raft.tla, and the guards whose removal it must detect on them."""
 
+import re
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 SPECIFICATION: Final = Path(__file__).with_name("Raft.tla")
+ACTIONS: Final = re.findall(r"^    \\/ (\w+)\(s, n\)$", SPECIFICATION.read_text(), re.MULTILINE)
+"""The disjuncts of `Next`."""
 PROPERTIES: Final = (
     "ElectionSafety",
     "LogMatching",
@@ -27,6 +30,7 @@ class Model:
     entries: int
     writes: int = 0
     changes: int = 0
+    is_detailed: bool = False
 
     def configuration(self, properties: tuple[str, ...]) -> str:
         """Returns the TLC configuration file that checks `properties`."""
@@ -35,10 +39,12 @@ class Model:
     InitialVoters = {{{", ".join(self.voters)}}}
     Slow = {{{", ".join(self.slow)}}}
     Readers = {{{", ".join(self.readers)}}}
+    Detailed = {str(self.is_detailed).upper()}
     MaxTerm = {self.terms}
     MaxIndex = {self.entries}
     MaxWrites = {self.writes}
     MaxChanges = {self.changes}
+    MaxSubmitted = 2
     None = None
 INIT Init
 NEXT Next
@@ -59,6 +65,10 @@ MODELS: Final = {
     "reads": Model(voters="abc", readers="abc", terms=2, entries=2, writes=1),
     "reads-and-changes": Model(
         voters="ab", learners="c", readers="abc", terms=2, entries=3, changes=1
+    ),
+    "detailed-crashes": Model(voters="abc", slow="a", terms=2, entries=1, is_detailed=True),
+    "detailed-changes": Model(
+        voters="a", learners="b", slow="a", terms=2, entries=3, changes=1, is_detailed=True
     ),
 }
 
@@ -90,6 +100,12 @@ REMOVED_GUARDS: Final = {
         "changes-and-crashes", "ElectionSafety", "THEN n.wal.term = n.term", "THEN TRUE"
     ),
     "acknowledge-before-the-fsync": RemovedGuard("all-crash", "Durability", "{}, acks", "acks, {}"),
+    "acknowledge-during-the-fsync": RemovedGuard(
+        "detailed-crashes", "Durability", "n.writes # <<>>", "FALSE"
+    ),
+    "acknowledge-after-an-earlier-fsync": RemovedGuard(
+        "detailed-crashes", "Durability", "j \\in 1..k", "j \\in DOMAIN n.writes"
+    ),
     "count-unsynced-own-log": RemovedGuard(
         "all-crash", "Durability", "Matches(n.wal.log, n.log, i)"
     ),
