@@ -181,8 +181,8 @@ SOAK: Final = {
     "spec": Job(
         "python -m tests.spec",
         ("java",),
-        build=Build.NONE,
-        checks="the TLA+ specification of Raft, and a counterexample for each removed guard",
+        build=Build.INTERPRETED,
+        checks="the TLA+ specification of Raft, and traces of the code against it",
     ),
     "fuzz/api": Job(
         "python -P -m tests.fuzz --calls $CALLS --seed $SEED",
