@@ -1,4 +1,4 @@
-"""A pytest plugin that tells coverage.py which test runs, and how much CPU time it took."""
+"""A pytest plugin that tells coverage.py which test runs, and how long it took."""
 
 import os
 import time
@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 from coverage import Coverage
+
+from tests.support.branch_coverage import CURRENT_TEST_VARIABLE
 
 
 def costs_file(data_file: Path) -> Path:
@@ -19,8 +21,12 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
     coverage = Coverage.current()
     assert coverage is not None, "run pytest with `coverage run`"
     coverage.switch_context(item.nodeid)
-    started_at = time.process_time()
+    data_file = Path(os.environ["COVERAGE_FILE"])
+    current = data_file.with_name(f"current-{os.getpid()}")
+    current.write_text(item.nodeid)
+    os.environ[CURRENT_TEST_VARIABLE] = str(current)
+    started_at = time.monotonic()
     result = yield
-    with costs_file(Path(os.environ["COVERAGE_FILE"])).open("a") as costs:
-        costs.write(f"{time.process_time() - started_at} {item.nodeid}\n")
+    with costs_file(data_file).open("a") as costs:
+        costs.write(f"{time.monotonic() - started_at} {item.nodeid}\n")
     return result

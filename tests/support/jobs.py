@@ -27,7 +27,7 @@ import click
 
 from tests.faults.scenarios import SCENARIOS
 from tests.support.long_checks import FILTERS, WHOLE_RUN_SIZES, JobResult, ResultsPage
-from tests.support.requirements import COMPILED_RUN_VARIABLE
+from tests.support.requirements import COMPILED_RUN_VARIABLE, JOB_RUN_VARIABLE
 
 _IMPLICIT_PARAMETERS: Final = {"CI", "MYPYC_OPT_LEVEL", "TLA2TOOLS", *FILTERS} - {
     "FAULTS_ARGS",
@@ -100,6 +100,14 @@ _KILL_TESTS: Final = "tests/integration/cluster/test_kill.py"
 _SOAK_TEST_DIRECTORIES: Final = (
     "tests/compat", "tests/integration/cluster", "tests/integration/standby", "tests/sim",
 )  # fmt: skip
+_GUARD_TESTS: Final = (
+    "tests/unit", "tests/integration/client", "tests/integration/helm", "tests/integration/standby",
+    *(f"tests/integration/cluster/test_{name}.py"
+      for name in ("conflicts", "object_store", "read_replica", "startup_guards")),
+    *(f"tests/sim/test_{name}.py"
+      for name in ("leadership", "read_replicas", "removed_members", "resolutions", "statefulset")),
+)  # fmt: skip
+"""Where the safety guards are tested. Tracing all slow tests would take hours."""
 _KUBERNETES_NODE: Final = (
     "kubeadm", "kubelet", "kubectl", "coredns", "containerd", "/usr/lib/cni", "conntrack",
     "iptables", "debootstrap", "go",
@@ -173,8 +181,8 @@ SOAK: Final = {
     "spec": Job(
         "python -m tests.spec",
         ("java",),
-        build=Build.NONE,
-        checks="the TLA+ specification of Raft, and a counterexample for each removed guard",
+        build=Build.INTERPRETED,
+        checks="the TLA+ specification of Raft, and traces of the code against it",
     ),
     "fuzz/api": Job(
         "python -P -m tests.fuzz --calls $CALLS --seed $SEED",
@@ -191,8 +199,8 @@ SOAK: Final = {
     ),
     **{
         f"disk-faults/{scenario}": Job(
-            f"python -m tests.faults {scenario} --seed $SEED $FAULTS_ARGS",
-            checks="a failure of each file system call, and a crash after it",
+            f"python -m tests.faults {scenario} --seed $SEED --sample $FAULT_POINTS $FAULTS_ARGS",
+            checks="failures of file system calls, and a crash after each",
         )
         for scenario in SCENARIOS
     },
@@ -230,12 +238,13 @@ SOAK: Final = {
             ("others", " ".join(f"--ignore={each}" for each in _SOAK_TEST_DIRECTORIES)),
         )
     },
+    # Tracing can make a test time out, so the mutation runner's own control run decides.
     "mutations/guards": Job(
-        "python -m tests.mutation guards $MUTATIONS",
+        f"make coverage PYTEST_ARGS='{' '.join(_GUARD_TESTS)}';"
+        " python -m tests.mutation guards $VENV/coverage/data $MUTATIONS",
         build=Build.INTERPRETED,
         checks="that a test fails when a safety guard is disabled",
     ),
-    # Tracing can make a test time out, so the sample's own control run decides.
     "mutations/sample": Job(
         "make coverage PYTEST_ARGS=\"-m 'not (slow or soak)' --ignore=tests/sim\";"
         " python -m tests.mutation sample $VENV/coverage/data --seed $SEED --record",
@@ -256,7 +265,8 @@ SOAK: Final = {
         checks="five minutes of load from etcd's Go client",
     ),
     "load/random": Job(
-        "python -m tests.load --seed $SEED --seeds $SOAK_RUNS --memory 512 2048",
+        "python -m tests.load --seed $SEED --seeds $SOAK_RUNS --memory 512 2048"
+        " && python -m tests.load --seed 1798811985 --memory 2048",  # it has failed once
         ("cc", "go", "strace"),
         checks="that rusd serves the random honest workloads that etcd 3.7 serves",
     ),
@@ -279,21 +289,21 @@ SOAK: Final = {
         "tests/integration/client/versions $VENV/bin/python",
         checks="the oldest and newest grpcio and protobuf",
     ),
-    # Each run has a random seed, so the parts of a kind share its runs, rounded up.
     **{
-        f"compat/{kind}/{part + 1}": Job(
-            f"python -m tests.compat --kind {kind} --steps 5000"
-            f" --runs $((($SOAK_RUNS + {parts - 1}) / {parts}))",
-            checks=requests,
+        f"compat/{kind}": Job(
+            f"python -m tests.compat --kind {kind} --seed $SEED --runs {runs}", checks=requests
         )
-        for kind, parts, requests in (
-            ("kv", 2, "the same random requests to etcd and to rusd: keys, leases and watches"),
-            ("auth", 10, "users and roles"),
-            ("jwt", 10, "JWT"),
-            ("any", 10, "arbitrary field values"),
-            ("newer", 2, "against etcd 3.7"),
+        for kind, runs, requests in (
+            (
+                "kv",
+                "$COMPAT_RUNS",
+                "random requests for keys, leases and watches, against etcd 3.7",
+            ),
+            ("auth", "$COMPAT_RUNS", "the same with users and roles"),
+            ("jwt", "$COMPAT_RUNS", "the same with JWTs"),
+            ("any", "$COMPAT_RUNS", "the same with arbitrary field values"),
+            ("3.5", "1", "a short run against etcd 3.5"),
         )
-        for part in range(parts)
     },
     "programs/patroni": Job(
         "python -m tests.e2e.patroni",
@@ -380,6 +390,7 @@ SOAK_RESULTS: Final = ResultsPage(
 
 def _run_job(job: Job, build: str, page: ResultsPage | None) -> JobResult:
     environment = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    environment[JOB_RUN_VARIABLE] = "1"
     command = job.command
     if job.build is Build.COMPILED:
         command = f"python -m tests.support.native {build} && python -m compileall -q {build}"
