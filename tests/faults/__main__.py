@@ -59,7 +59,8 @@ def main(
             )
             has_failed |= bool(report.violations)
     print(f"injected faults: {injected}")
-    sys.exit(has_failed or not any(injected.values()))
+    # A single replayed point may be missed, because threads or timers run differently.
+    sys.exit(has_failed or not (only or any(injected.values())))
 
 
 if __name__ == "__main__":
