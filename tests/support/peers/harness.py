@@ -4,7 +4,7 @@ import asyncio
 import gc
 import json
 import tempfile
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, closing
 from dataclasses import replace
 from functools import partial
@@ -23,7 +23,6 @@ from rusd.tls.context import server_context
 from rusd.tls.dialer import TlsDialer
 from rusd.tls.reload import FileReloader
 from rusd.tls.verify import PeerCertVerifier
-from tests.support.inprocess_member import until
 from tests.support.proxy import FaultProxy
 from tests.support.tls.certificates import create_dialer
 
@@ -37,6 +36,13 @@ FAST_LIMITS = PeerLimits(write_timeout=0.5, max_backoff=0.1, connect_timeout=5.0
 """Limits with frequent pings and redials, under which a connection survives a stalled machine."""
 SHORT_READ_LIMITS = replace(FAST_LIMITS, read_timeout=0.5)
 """Limits for the tests that wait for the read timeout."""
+
+
+async def eventually(condition: Callable[[], object]) -> None:
+    """Waits until `condition` holds. Raises TimeoutError after `TIMEOUT_S`."""
+    async with asyncio.timeout(TIMEOUT_S):
+        while not condition():
+            await asyncio.sleep(0.002)
 
 
 default_tls: TlsConfig | None = None
@@ -158,7 +164,7 @@ async def connected_members(
     nodes = [Node(member, limits=limits) for member in range(1, count + 1)]
     async with listening(*nodes):
         connect(nodes)
-        await until(
+        await eventually(
             lambda: all(n.is_connected_to(*(o for o in nodes if o is not n)) for n in nodes)
         )
         for node in nodes:
@@ -192,8 +198,8 @@ async def force_reconnect(one: Node, other: Node) -> None:
         assert connection is not None
         connection.abort("by the test")
     # The disconnected state may begin and end between two polls.
-    await until(lambda: all(lane.connection not in (None, *aborted) for lane in lanes))
-    await until(lambda: one.is_connected_to(other))
+    await eventually(lambda: all(lane.connection not in (None, *aborted) for lane in lanes))
+    await eventually(lambda: one.is_connected_to(other))
 
 
 async def echo(_member: int, body: bytes) -> bytes:
@@ -261,7 +267,7 @@ async def member_with_absent_peers(
         connect([one, *others])
         urls = {other.member: [other.url] for other in others}
         one.peers.update_members(urls | {member: [UNREACHABLE_URL] for member in absent}, ())
-        await until(lambda: one.is_connected_to(*others))
+        await eventually(lambda: one.is_connected_to(*others))
         yield one
 
 
@@ -280,5 +286,5 @@ async def proxied_pair(
     async with connected_members(2, limits) as (one, two), proxy_to(two.port, bytes_per_s) as proxy:
         one.peers.update_members({}, ())
         one.peers.update_members({2: [proxy.url]}, ())
-        await until(lambda: proxy.accepted == 2 and one.is_connected_to(two))
+        await eventually(lambda: proxy.accepted == 2 and one.is_connected_to(two))
         yield one, two, proxy

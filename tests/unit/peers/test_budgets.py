@@ -9,12 +9,12 @@ from rusd.peers.connection import PeerConnection
 from rusd.peers.limits import PeerLimits
 from rusd.peers.protocol import ConnectionType, Hello, encode_hello, encode_message
 from rusd.raft.message import Entry, Message, MessageKind
-from tests.support.inprocess_member import until
 from tests.support.peers.harness import (
     CLUSTER_ID,
     FAST_LIMITS,
     TIMEOUT_S,
     Node,
+    eventually,
     member_with_absent_peers,
 )
 
@@ -64,7 +64,7 @@ async def test_receive_budget_bounds_partial_messages_and_all_complete() -> None
         for other, writer in zip(others, writers, strict=True):
             writer.write(large_append(other)[:-1])
         # Without its last byte no message is complete, so some connections are paused.
-        await until(
+        await eventually(
             lambda: (
                 buffered_bytes(one) > LIMITS.max_receive_buffer_bytes and paused_connections(one)
             )
@@ -77,7 +77,7 @@ async def test_receive_budget_bounds_partial_messages_and_all_complete() -> None
         assert one.received == []
         for writer in writers:
             writer.write(b"\x00")
-        await until(lambda: len(one.received) == len(writers))
+        await eventually(lambda: len(one.received) == len(writers))
         assert {message.sender for message in one.received} == set(others)
         for writer in writers:
             writer.close()
@@ -101,7 +101,7 @@ async def test_slow_message_that_blocks_others_is_aborted() -> None:
         blocked = large_append(3)
         slow = await open_bulk(one, 2)
         slow.write(message[: max_bytes + 1])
-        await until(lambda: buffered_bytes(one) > max_bytes)
+        await eventually(lambda: buffered_bytes(one) > max_bytes)
         other = await open_bulk(one, 3)  # only now, or the read timeout could close it
         other.write(blocked)
         async with asyncio.timeout(TIMEOUT_S):
@@ -122,17 +122,17 @@ async def test_unknown_member_has_lower_frame_size_limit() -> None:
         unknown = await open_bulk(one, 70)
         member.write(large_append(2, 3 * MESSAGE_BYTES))
         unknown.write(large_append(70, MESSAGE_BYTES))
-        await until(lambda: len(one.received) == 2)
+        await eventually(lambda: len(one.received) == 2)
         before = len(one.peers._context.connections)
         unknown.write(large_append(70, 3 * MESSAGE_BYTES))
-        await until(lambda: len(one.peers._context.connections) < before)
+        await eventually(lambda: len(one.peers._context.connections) < before)
         assert len(one.received) == 2
         # The limit is lifted once the sender is a known member.
         unknown.close()
         unknown = await open_bulk(one, 70)
         one.peers.update_members({2: ["http://127.0.0.1:1"], 70: ["http://127.0.0.1:1"]}, ())
         unknown.write(large_append(70, 3 * MESSAGE_BYTES))
-        await until(lambda: len(one.received) == 3)
+        await eventually(lambda: len(one.received) == 3)
         member.close()
         unknown.close()
 

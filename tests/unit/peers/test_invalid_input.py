@@ -24,7 +24,6 @@ from rusd.peers.protocol import (
     encode_rpc_request,
 )
 from rusd.raft.message import Message, MessageKind
-from tests.support.inprocess_member import until
 from tests.support.peers.harness import (
     CLUSTER_ID,
     FAST_LIMITS,
@@ -35,6 +34,7 @@ from tests.support.peers.harness import (
     SlowRpcHandler,
     connected_members,
     echo,
+    eventually,
     listening,
     member_with_absent_peers,
     send_raw,
@@ -88,7 +88,7 @@ async def test_invalid_input_closes_only_its_connection() -> None:
             assert one.received == [], kind
         assert one.peers.active_since(3) == since
         three.peers.send([Message(MessageKind.HEARTBEAT, 1, 3)])
-        await until(lambda: one.received)
+        await eventually(lambda: one.received)
 
 
 async def test_messages_before_invalid_frame_are_delivered() -> None:
@@ -114,7 +114,7 @@ async def test_random_input_does_not_affect_other_connections() -> None:
         assert one.received == []
         assert one.peers.active_since(2) == since
         two.peers.send([Message(MessageKind.HEARTBEAT, 1, 2)])
-        await until(lambda: one.received)
+        await eventually(lambda: one.received)
 
 
 async def test_invalid_input_is_logged_once_per_minute_per_host() -> None:
@@ -139,7 +139,7 @@ async def test_peer_port_logs_http_request_with_etcd_hint(sent: bytes) -> None:
     one = Node(1, limits=replace(FAST_LIMITS, hello_timeout=2 * TIMEOUT_S))
     async with listening(one):
         await send_raw(one, sent)
-        await until(lambda: one.logged("rejected connection on peer URL"))
+        await eventually(lambda: one.logged("rejected connection on peer URL"))
         (line,) = one.logged("rejected connection on peer URL")
         assert "received an HTTP request on the peer port" in line["error"]
         assert "etcd and rusd members cannot share a cluster" in line["error"]
@@ -161,7 +161,7 @@ async def test_idle_connections_do_not_block_members() -> None:
         silent = [await asyncio.open_connection("127.0.0.1", one.port) for _ in range(10)]
         one.peers.update_members({2: [two.url]}, ())
         two.peers.update_members({1: [one.url]}, ())
-        await until(lambda: one.is_connected_to(two))
+        await eventually(lambda: one.is_connected_to(two))
         for reader, writer in silent[:7]:
             async with asyncio.timeout(TIMEOUT_S):
                 assert await reader.read() == b""
@@ -240,7 +240,7 @@ async def test_hellos_with_many_ids_log_once_and_leave_no_state() -> None:
             )
         # Two lines if the test crosses a minute boundary.
         assert len(one.logged("mismatch")) in (1, 2)
-        await until(lambda: not set(one.peers._context.peer_stats) - {2})
+        await eventually(lambda: not set(one.peers._context.peer_stats) - {2})
 
 
 async def test_unknown_members_are_rate_limited() -> None:

@@ -27,7 +27,6 @@ from rusd.peers.protocol import (
     encode_rpc_request,
 )
 from tests.support.gc_cycles import find_cyclic_garbage
-from tests.support.inprocess_member import until
 from tests.support.peers.harness import (
     CLUSTER_ID,
     TIMEOUT_S,
@@ -35,6 +34,7 @@ from tests.support.peers.harness import (
     BlockingHandler,
     Node,
     connect,
+    eventually,
     force_reconnect,
     listening,
 )
@@ -63,7 +63,7 @@ async def objects_in_cycles(one: Node, action: Callable[[], Awaitable[None]]) ->
     with find_cyclic_garbage() as found:
         for _ in range(REPETITIONS):
             await action()
-        await until(lambda: len(connections) == before and not one.peers._acceptor.rpc_tasks)
+        await eventually(lambda: len(connections) == before and not one.peers._acceptor.rpc_tasks)
         await asyncio.sleep(0)
     return found
 
@@ -133,16 +133,16 @@ async def test_stream_is_freed_after_reset() -> None:
     streams = two.peers._acceptor._open_streams
     async with listening(one, two):
         connect([one, two])
-        await until(lambda: one.is_connected_to(two))
+        await eventually(lambda: one.is_connected_to(two))
         with find_cyclic_garbage() as found:
             _, writer = await one.peers.open_stream(2, ConnectionType.SNAPSHOT)
-            await until(lambda: streams)
+            await eventually(lambda: streams)
             no_linger = struct.pack("ii", 1, 0)
             writer.get_extra_info("socket").setsockopt(
                 socket.SOL_SOCKET, socket.SO_LINGER, no_linger
             )
             writer.transport.abort()
-            await until(lambda: not streams)
+            await eventually(lambda: not streams)
         assert found == {}
         assert two.logged("reset by peer")
 
@@ -159,7 +159,7 @@ async def test_reverse_connection_is_freed_after_close() -> None:
     async with listening(one, two):
         one.peers.update_members({2: [UNREACHABLE_URL]}, ())
         two.peers.update_members({1: [one.url]}, ())
-        await until(lambda: one.is_connected_to(two))
+        await eventually(lambda: one.is_connected_to(two))
         for action in (
             partial(force_reconnect, one, two),
             partial(force_reconnect, two, one),
@@ -192,11 +192,11 @@ async def test_outbound_connection_is_freed_after_close() -> None:
         one.peers.update_members({2: [two.url]}, ())
         await asyncio.sleep(0)
         one.peers.update_members({2: [two.url], MEMBER: [UNREACHABLE_URL]}, ())
-        await until(lambda: not one.peers._closing_tasks)
+        await eventually(lambda: not one.peers._closing_tasks)
 
     async with listening(one, two):
         connect([one, two])
-        await until(lambda: one.is_connected_to(two))
+        await eventually(lambda: one.is_connected_to(two))
         one.peers.update_members({2: [two.url], MEMBER: [UNREACHABLE_URL]}, ())
         actions: dict[str, Callable[[], Awaitable[None]]] = {
             "calls as a non-member": partial(asks, two.url),

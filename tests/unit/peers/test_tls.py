@@ -18,13 +18,13 @@ from rusd.peers.protocol import PeerMethod
 from rusd.raft.message import Entry, Message, MessageKind
 from rusd.tls.config import TlsConfig
 from tests.support.gc_cycles import find_cyclic_garbage
-from tests.support.inprocess_member import until
 from tests.support.peers import harness
 from tests.support.peers.harness import (
     OTHER_HOST,
     Node,
     connect,
     echo,
+    eventually,
     listening,
 )
 from tests.support.tls.certificates import TIMEOUT_S, CertificateDirectory, create_dialer
@@ -108,19 +108,19 @@ async def test_peer_with_invalid_certificate_is_rejected(certs: CertificateDirec
     two = Node(2, tls=strict)
     async with listening(one, two):
         connect([one, two])
-        await until(lambda: one.is_connected_to(two))
+        await eventually(lambda: one.is_connected_to(two))
         for tls, reason in refused:
             bad = Node(3, tls=tls)
             async with listening(bad):
                 connect([one, two, bad])
                 for good in (one, two):  # a loaded machine may log other reasons too
-                    await until(partial(logged_rejection, good, reason))
+                    await eventually(partial(logged_rejection, good, reason))
                 # The rejected member logs the reason too.
-                await until(partial(bad.logged, "remote error: tls: "))
+                await eventually(partial(bad.logged, "remote error: tls: "))
                 assert one.peers.active_since(3) is bad.peers.active_since(1) is None
                 assert bad.received == []
         one.peers.send([test_transport.heartbeat(2, 1)])
-        await until(lambda: two.received)
+        await eventually(lambda: two.received)
         assert one.received == []
 
 
@@ -153,13 +153,13 @@ async def test_verified_certificate_lifts_unknown_member_size_limit(
     async with listening(one, two):
         two.advertise(two.url)
         two.peers.update_members({1: [one.url]}, ())
-        await until(lambda: one.is_connected_to(two))
+        await eventually(lambda: one.is_connected_to(two))
         entries = (Entry(1, 1, bytes(5 << 20)),)
         two.peers.send([Message(MessageKind.APPEND, 1, 2, entries=entries)])
         if asks:
-            await until(lambda: one.received)
+            await eventually(lambda: one.received)
         else:
-            await until(lambda: two.unreachable)
+            await eventually(lambda: two.unreachable)
             assert not one.received
 
 
@@ -180,6 +180,6 @@ async def test_failed_handshake_leaves_no_reference_cycles(certs: CertificateDir
                 writer.close()
             with suppress(PeerUnreachableError):
                 await call_as_non_member([one.url], PeerMethod.PROBE, b"", TIMEOUT_S, untrusted)
-            await until(lambda: len(rejection_logs(one)) == 3)
+            await eventually(lambda: len(rejection_logs(one)) == 3)
             await asyncio.sleep(0)
         assert found == {}

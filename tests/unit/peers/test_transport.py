@@ -24,7 +24,6 @@ from rusd.peers.protocol import (
 from rusd.raft.message import Entry, Message, MessageKind
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL, release_for_level
 from tests.support.heap import allocated_bytes
-from tests.support.inprocess_member import until
 from tests.support.members import free_ports
 from tests.support.peers.harness import (
     CLUSTER_ID,
@@ -40,6 +39,7 @@ from tests.support.peers.harness import (
     connect,
     connected_members,
     echo,
+    eventually,
     force_reconnect,
     listening,
     member_with_absent_peers,
@@ -69,7 +69,7 @@ async def test_link_delivers_messages_in_order() -> None:
             one.peers.send(sent)
         acks = [Message(MessageKind.APPEND_REPLY, 1, 2, term=7, index=n) for n in range(300)]
         two.peers.send(acks)
-        await until(lambda: len(two.received) == 600 and len(one.received) == 300)
+        await eventually(lambda: len(two.received) == 600 and len(one.received) == 300)
         assert [m for m in two.received if m.kind == MessageKind.APPEND] == appends
         assert [m for m in two.received if m.kind == MessageKind.HEARTBEAT] == beats
         assert one.received == acks
@@ -80,7 +80,7 @@ async def test_link_keeps_no_buffer_after_a_large_message() -> None:
     async with connected_members(2) as (one, two):
         before = allocated_bytes()
         one.peers.send([append(2, 1, 0, size=4 << 20)])
-        await until(lambda: len(two.received) == 1)
+        await eventually(lambda: len(two.received) == 1)
         two.received.clear()
         assert allocated_bytes() - before < 200_000
 
@@ -92,7 +92,7 @@ async def test_message_with_wrong_sender_or_recipient_is_dropped() -> None:
         for wrong in (heartbeat(2, 3), heartbeat(3, 1), heartbeat(2, 2)):
             link.enqueue(*encode_message(wrong))
         one.peers.send([heartbeat(2, 1, 9)])
-        await until(lambda: two.received)
+        await eventually(lambda: two.received)
         assert two.received == [heartbeat(2, 1, 9)]
 
 
@@ -248,7 +248,7 @@ async def test_streams_are_limited_and_close_when_member_leaves() -> None:
         with pytest.raises(PeerUnreachableError, match="too many connections"):
             await one.peers.open_stream(2, ConnectionType.SNAPSHOT)
         streams[0][1].close()
-        await until(lambda: handler.ended == [1])
+        await eventually(lambda: handler.ended == [1])
         streams[0] = await one.peers.open_stream(2, ConnectionType.SNAPSHOT)
         two.peers.update_members({}, ())
         async with asyncio.timeout(TIMEOUT_S):
@@ -256,7 +256,7 @@ async def test_streams_are_limited_and_close_when_member_leaves() -> None:
                 assert await reader.read() == b""
                 writer.close()
         assert handler.ended == [1, 1, 1]
-        await until(lambda: one.peers._acceptor.connected_since(2) is None)
+        await eventually(lambda: one.peers._acceptor.connected_since(2) is None)
 
 
 async def test_unknown_members_share_one_stream_limit() -> None:
@@ -301,7 +301,7 @@ async def test_stop_closes_inbound_streams() -> None:
             ConnectionType.SNAPSHOT, handler := DrainingStreamHandler()
         )
         _, writer = await one.peers.open_stream(2, ConnectionType.SNAPSHOT)
-        await until(lambda: two.peers._acceptor._open_streams)
+        await eventually(lambda: two.peers._acceptor._open_streams)
         await asyncio.sleep(0)
         await two.peers.stop()
         assert handler.ended == [1]
@@ -330,7 +330,7 @@ async def test_rejected_handshake_is_logged_once_on_both_sides(
     async with listening(one, other), proxy_to(one.port) as proxy:
         one.peers.update_members({2: [UNREACHABLE_URL]}, [4])
         other.peers.update_members({1: [proxy.url]}, ())
-        await until(lambda: proxy.accepted > 12)
+        await eventually(lambda: proxy.accepted > 12)
         other.peers.send([heartbeat(1, claims)])
         assert one.received == []
         assert one.peers.active_since(claims) is None
@@ -373,10 +373,10 @@ async def test_dialer_rejects_invalid_handshake_response(response: bytes, reason
     one = Node(1)
     async with listening(one):
         one.peers.update_members({2: [url]}, ())
-        await until(lambda: one.logged(reason))
+        await eventually(lambda: one.logged(reason))
         assert one.peers._peers[2].control.connection is None
         one.peers.send([heartbeat(2, 1)])
-        await until(lambda: one.unreachable == [2])
+        await eventually(lambda: one.unreachable == [2])
     server.close()
 
 
@@ -402,7 +402,7 @@ async def test_handshake_rejects_low_feature_level_and_names_required_version() 
         ):
             assert needed.encode() in await send_raw(one, encode_hello(hello))
         one.peers.update_members({2: [url]}, ())
-        await until(lambda: one.logged(needed))
+        await eventually(lambda: one.logged(needed))
         assert one.peers.supported_level(2) is None
         one.peers.set_cluster_level(MAX_FEATURE_LEVEL + 1)
         with pytest.raises(HandshakeRejectedError, match="need a later rusd"):
@@ -417,11 +417,11 @@ async def test_rejection_is_logged_again_after_successful_handshake() -> None:
         one.peers.update_members({}, {2})
         two.peers.update_members({1: [one.url]}, ())
         for times in (1, 2):
-            await until(lambda: len(one.logged("removed from")) == times)  # noqa: B023
+            await eventually(lambda: len(one.logged("removed from")) == times)  # noqa: B023
             one.peers.update_members({2: [two.url]}, ())
-            await until(lambda: one.is_connected_to(two))
+            await eventually(lambda: one.is_connected_to(two))
             one.peers.update_members({}, {2})
-        await until(lambda: len(one.logged("removed from")) == 3)
+        await eventually(lambda: len(one.logged("removed from")) == 3)
 
 
 async def test_new_inbound_connection_replaces_old_one() -> None:
@@ -438,7 +438,7 @@ async def test_new_inbound_connection_replaces_old_one() -> None:
         since = one.peers._acceptor.connected_since(2)
         assert since is not None
         opened[1][1].write(b"".join(encode_message(heartbeat(1, 2))))
-        await until(lambda: one.received)
+        await eventually(lambda: one.received)
         assert one.peers._acceptor.connected_since(2) == since
         for _, writer in opened:
             writer.close()
@@ -448,10 +448,10 @@ async def test_removed_member_is_notified_and_cannot_send() -> None:
     async with connected_members(3) as (one, two, three):
         one.peers.update_members({2: [two.url]}, [3])
         two.peers.update_members({1: [one.url]}, [3])
-        await until(lambda: three.removed)
+        await eventually(lambda: three.removed)
         three.peers.send([heartbeat(1, 3), heartbeat(2, 3)])
         one.peers.send([heartbeat(3, 1), heartbeat(2, 1)])
-        await until(lambda: two.received)
+        await eventually(lambda: two.received)
         assert one.received == []
         assert two.received == [heartbeat(2, 1)]
         assert one.removed == two.removed == 0
@@ -466,20 +466,20 @@ async def test_member_with_stale_membership_talks_to_unknown_member() -> None:
         behind.peers.update_members({2: [UNREACHABLE_URL]}, ())
         new.advertise(new.url)
         new.peers.update_members({1: [behind.url]}, ())
-        await until(lambda: behind.is_connected_to(new))
+        await eventually(lambda: behind.is_connected_to(new))
         new.peers.send([heartbeat(1, 9)])
         behind.peers.send([append(9, 1, 1)])
-        await until(lambda: behind.received and new.received)
+        await eventually(lambda: behind.received and new.received)
         since = behind.peers.active_since(9)
         behind.peers.update_members({9: [new.url]}, [2])
         assert behind.peers.active_since(9) == since
         behind.peers.send([append(9, 1, 2)])
-        await until(lambda: len(new.received) == 2)
+        await eventually(lambda: len(new.received) == 2)
         assert 2 not in behind.unreachable
         await new.stop()
-        await until(lambda: behind.peers.active_since(9) is None)
+        await eventually(lambda: behind.peers.active_since(9) is None)
         behind.peers.send([append(9, 1, 3)])
-        await until(lambda: 9 in behind.unreachable)
+        await eventually(lambda: 9 in behind.unreachable)
 
 
 async def test_unknown_members_are_limited_and_dropped_on_disconnect() -> None:
@@ -490,19 +490,19 @@ async def test_unknown_members_are_limited_and_dropped_on_disconnect() -> None:
         for unknown in unknown_members:
             unknown.advertise(unknown.url)
             unknown.peers.update_members({1: [one.url]}, ())
-        await until(lambda: one.logged("is not known"))
-        await until(lambda: sum(one.is_connected_to(v) for v in unknown_members) == 2)
+        await eventually(lambda: one.logged("is not known"))
+        await eventually(lambda: sum(one.is_connected_to(v) for v in unknown_members) == 2)
         gone = next(v for v in unknown_members if one.is_connected_to(v))
         link = one.peers._peers[gone.member].bulk
         assert link.connection is not None
         link.connection.abort("test")
-        await until(lambda: link.connection is None)
-        await until(lambda: one.is_connected_to(gone))
+        await eventually(lambda: link.connection is None)
+        await eventually(lambda: one.is_connected_to(gone))
         assert one.unreachable == []
         await gone.stop()
         unknown_members.remove(gone)
-        await until(lambda: gone.member not in one.peers._peers)
-        await until(lambda: one.is_connected_to(*unknown_members))
+        await eventually(lambda: gone.member not in one.peers._peers)
+        await eventually(lambda: one.is_connected_to(*unknown_members))
 
 
 # Reconnection
@@ -516,7 +516,7 @@ async def test_reconnect_uses_backoff() -> None:
         # Two links, whose backoff grows to 200 ms, with jitter down to half of it. Without backoff
         # there would be thousands of attempts.
         await asyncio.sleep(1.0)
-        await until(lambda: proxy.accepted > 2)
+        await eventually(lambda: proxy.accepted > 2)
         assert proxy.accepted <= 2 * (7 + 10 * (time.monotonic() - started_at))
         # The proxy's close arrives as EOF or as a reset, and each distinct error is logged.
         reasons = [line["error"] for line in one.logged("remote peer cannot be reached")]
@@ -530,9 +530,9 @@ async def test_each_distinct_dial_error_is_logged_once() -> None:
     (port,) = free_ports(1)
     async with listening(one):
         one.peers.update_members({2: [f"http://127.0.0.1:{port}"]}, ())
-        await until(lambda: one.logged("Connection refused"))
+        await eventually(lambda: one.logged("Connection refused"))
         async with await asyncio.start_server(lambda _, to: to.close(), "127.0.0.1", port):
-            await until(lambda: len(one.logged("remote peer cannot be reached")) >= 2)
+            await eventually(lambda: len(one.logged("remote peer cannot be reached")) >= 2)
             await asyncio.sleep(0.3)
         for _ in range(2):  # as a TLS alert, which is only read if it comes before the reset
             one.peers._peers[2].on_dial_failed(ConnectionResetError("remote error: tls: revoked"))
@@ -550,11 +550,11 @@ async def test_inbound_connection_interrupts_backoff() -> None:
         url = two.url
         await two.stop()
         one.peers.update_members({2: [url]}, ())
-        await until(lambda: one.logged("remote peer cannot be reached"))
+        await eventually(lambda: one.logged("remote peer cannot be reached"))
         again = Node(2)
         await again.listen(port)
         again.peers.update_members({1: [one.url]}, ())
-        await until(lambda: one.is_connected_to(again))
+        await eventually(lambda: one.is_connected_to(again))
         await again.stop()
 
 
@@ -566,11 +566,11 @@ async def test_moved_member_is_dialed_at_its_source_address() -> None:
         moved = two.url.replace("127.0.0.1", OTHER_HOST)
         two.advertise(moved)
         one.peers.update_members({2: [moved]}, ())
-        await until(lambda: one.logged("remote peer cannot be reached"))
+        await eventually(lambda: one.logged("remote peer cannot be reached"))
         two.peers.update_members({1: [one.url]}, ())
-        await until(lambda: one.is_connected_to(two))
+        await eventually(lambda: one.is_connected_to(two))
         await two.peers.stop()
-        await until(lambda: one.peers._peers[2].dial_targets == [(moved, "")])
+        await eventually(lambda: one.peers._peers[2].dial_targets == [(moved, "")])
 
 
 @pytest.mark.parametrize("has_same_urls", [False, True])
@@ -580,11 +580,11 @@ async def test_clone_does_not_displace_a_connected_member(has_same_urls: bool) -
     clone = Node(2)
     async with listening(one, two, clone):
         connect([one, two])
-        await until(lambda: one.is_connected_to(two))
+        await eventually(lambda: one.is_connected_to(two))
         since = one.peers.active_since(2)
         clone.advertise(two.url if has_same_urls else clone.url)
         clone.peers.update_members({1: [one.url]}, ())
-        await until(lambda: clone.logged("another process is connected as member 2"))
+        await eventually(lambda: clone.logged("another process is connected as member 2"))
         assert one.peers.active_since(2) == since
 
 
@@ -599,13 +599,13 @@ async def test_member_at_its_registered_url_displaces_a_clone() -> None:
         one.peers.update_members({2: [url]}, ())
         clone.advertise(clone.url)
         clone.peers.update_members({1: [one.url]}, ())
-        await until(lambda: one.is_connected_to(clone))
+        await eventually(lambda: one.is_connected_to(clone))
         restarted = Node(2)
         try:
             await restarted.listen(port)
             restarted.peers.update_members({1: [one.url]}, ())
-            await until(lambda: clone.logged("another process is connected as member 2"))
-            await until(lambda: one.is_connected_to(restarted))
+            await eventually(lambda: clone.logged("another process is connected as member 2"))
+            await eventually(lambda: one.is_connected_to(restarted))
         finally:
             await restarted.stop()
 
@@ -615,7 +615,7 @@ async def test_dial_binds_configured_source_address() -> None:
     two = Node(2, source=OTHER_HOST)
     async with listening(one, two):
         connect([one, two])
-        await until(lambda: one.is_connected_to(two))
+        await eventually(lambda: one.is_connected_to(two))
         assert one.peers._peers[2]._inbound_address == OTHER_HOST
         assert two.peers._peers[1]._inbound_address == "127.0.0.1"
 
@@ -641,14 +641,14 @@ async def test_backoff_resets_after_stable_connection(
             return timeout(delay)
 
         monkeypatch.setattr(asyncio, "timeout", recorded)
-        await until(lambda: max(waits, default=0) > limits.max_backoff / 2)
+        await eventually(lambda: max(waits, default=0) > limits.max_backoff / 2)
         one.peers._peers[2].on_inbound_connected([proxy.url], "127.0.0.1")
-        await until(lambda: link.connection is not None and not link.is_reverse)
+        await eventually(lambda: link.connection is not None and not link.is_reverse)
         await asyncio.sleep(1.5 * limits.max_backoff)  # the connection lasts
         waits.clear()
         assert link.connection is not None
         link.connection.abort("test")
-        await until(lambda: bool(waits))
+        await eventually(lambda: bool(waits))
         assert waits[0] <= limits.max_backoff / 20
 
 
@@ -666,7 +666,7 @@ async def test_peer_url_update_keeps_existing_connection() -> None:
         since = one.peers.active_since(2)
         one.peers.update_members({2: [UNREACHABLE_URL]}, ())
         one.peers.send([heartbeat(2, 1)])
-        await until(lambda: two.received)
+        await eventually(lambda: two.received)
         assert one.peers.active_since(2) == since
         await force_reconnect(one, two)
         one.peers.update_members({2: [moved.url]}, ())
@@ -680,11 +680,11 @@ async def test_link_detects_partition_and_reconnects() -> None:
         proxy.freeze()
         with pytest.raises(TimeoutError):
             await one.peers.call(2, PeerMethod.PROBE, b"", 0.05)
-        await until(lambda: one.peers.active_since(2) is None)
-        await until(lambda: two.peers.active_since(1) is None)
-        await until(lambda: bool(one.logged("nothing was received for 0.5s")))
+        await eventually(lambda: one.peers.active_since(2) is None)
+        await eventually(lambda: two.peers.active_since(1) is None)
+        await eventually(lambda: bool(one.logged("nothing was received for 0.5s")))
         proxy.thaw()
-        await until(lambda: one.is_connected_to(two))
+        await eventually(lambda: one.is_connected_to(two))
         active = one.peers.active_since(2)
         assert since is not None
         assert active is not None
@@ -697,11 +697,11 @@ async def test_write_timeout_closes_connection_to_stalled_reader() -> None:
     async with member_with_absent_peers(2, limits=limits) as one:
         _, writer = await asyncio.open_connection("127.0.0.1", one.port, limit=1)
         writer.write(encode_hello(Hello(ConnectionType.CONTROL, CLUSTER_ID, 2, 1)))
-        await until(lambda: one.peers._acceptor.connected_since(2))
+        await eventually(lambda: one.peers._acceptor.connected_since(2))
         (connection,) = one.peers._context.connections
         connection.enqueue(bytes(32 << 20))
         connection.flush()
-        await until(lambda: one.peers._acceptor.connected_since(2) is None)
+        await eventually(lambda: one.peers._acceptor.connected_since(2) is None)
         assert connection.closed.is_set()
         writer.close()
 
@@ -728,7 +728,7 @@ async def test_heartbeats_overtake_large_append_on_slow_link() -> None:
         count = 0
         while not any(m.kind == MessageKind.APPEND for m in two.received):
             one.peers.send([heartbeat(2, 1, count)])
-            await until(lambda: heartbeat(2, 1, count) in two.received[-3:])  # noqa: B023
+            await eventually(lambda: heartbeat(2, 1, count) in two.received[-3:])  # noqa: B023
             count += 1
         assert count > 2, "the first one does not wait for the append"
         assert one.unreachable == []
@@ -751,9 +751,9 @@ async def test_send_queue_is_bounded_and_drops_excess(kind: MessageKind) -> None
         assert bound / 2 < waiting < 1.5 * bound
         assert one.unreachable.count(2) > 100
         proxy.thaw()
-        await until(lambda: len(two.received) > 20)
+        await eventually(lambda: len(two.received) > 20)
         one.peers.send([message])
-        await until(lambda: message in two.received)
+        await eventually(lambda: message in two.received)
         # The messages arrive in order, except for those dropped when the queue was full.
         indexes = [m.index for m in two.received]
         assert indexes == sorted(indexes)
@@ -768,7 +768,7 @@ async def test_oversized_message_is_dropped_and_logged_once() -> None:
         for _ in range(3):
             one.peers.send([append(2, 1, 0, size=200_000)])
         one.peers.send([append(2, 1, 1, size=99_000)])
-        await until(lambda: two.received)
+        await eventually(lambda: two.received)
         assert two.received == [append(2, 1, 1, size=99_000)]
         assert len(one.logged("exceeds the maximum frame size")) == 1
         assert one.is_connected_to(two)
@@ -804,19 +804,19 @@ async def test_undialable_member_is_served_over_reverse_connections() -> None:
         )
         two.peers.update_members({1: [one.url]}, ())
         one.peers.update_members({2: [UNREACHABLE_URL]}, ())
-        await until(lambda: one.is_connected_to(two))
+        await eventually(lambda: one.is_connected_to(two))
         sent = [append(2, 1, n, size=n * 10) for n in range(300)]
         one.peers.send([*sent, heartbeat(2, 1)])
-        await until(lambda: len(two.received) == 301)
+        await eventually(lambda: len(two.received) == 301)
         assert [m for m in two.received if m.kind == MessageKind.APPEND] == sent
         assert await one.peers.call(2, PeerMethod.PROBE, b"x", TIMEOUT_S) == b"x"
         _, writer = await one.peers.open_stream(2, ConnectionType.SNAPSHOT)
         writer.close()
-        await until(lambda: handler.ended == [1])
+        await eventually(lambda: handler.ended == [1])
 
         (line,) = one.logged("cannot be dialed at its URLs")
         assert line["peer-urls"] == [UNREACHABLE_URL]
-        await until(lambda: two.peers.is_undialable)
+        await eventually(lambda: two.peers.is_undialable)
         (line,) = two.logged("other members cannot dial this one")
         assert line["listens-at"] == [f"127.0.0.1:{two.port}"]
         assert one.logged("other members cannot dial this one") == []
@@ -825,10 +825,10 @@ async def test_undialable_member_is_served_over_reverse_connections() -> None:
 
         one.peers.update_members({2: [two.url]}, ())
         to_two = one.peers._peers[2]
-        await until(lambda: not to_two.control.is_reverse and not to_two.bulk.is_reverse)
-        await until(lambda: not two.peers.is_undialable and one.is_connected_to(two))
+        await eventually(lambda: not to_two.control.is_reverse and not to_two.bulk.is_reverse)
+        await eventually(lambda: not two.peers.is_undialable and one.is_connected_to(two))
         one.peers.send([heartbeat(2, 1, 7), append(2, 1, 300)])
-        await until(lambda: len(two.received) == 303)
+        await eventually(lambda: len(two.received) == 303)
 
 
 async def test_reverse_connection_is_reestablished_after_loss() -> None:
@@ -837,11 +837,11 @@ async def test_reverse_connection_is_reestablished_after_loss() -> None:
     async with listening(one, two):
         one.peers.update_members({2: [UNREACHABLE_URL]}, ())
         two.peers.update_members({1: [one.url]}, ())
-        await until(lambda: one.is_connected_to(two))
+        await eventually(lambda: one.is_connected_to(two))
         await force_reconnect(one, two)
         await force_reconnect(two, one)
         one.peers.send([heartbeat(2, 1)])
-        await until(lambda: two.received)
+        await eventually(lambda: two.received)
 
 
 async def test_unsolicited_reverse_connection_is_rejected() -> None:
