@@ -35,7 +35,7 @@ _CORE_BUGS: Final = {
     "forget-the-vote": 7,
     "vote-twice-in-a-term": 7,
     "vote-for-logs-that-are-behind": 9,
-    "answer-reads-unconfirmed": 7,
+    "serve-reads-unconfirmed": 7,
     "read-before-a-commit-in-the-term": 7,
     "take-any-requester-for-a-quorum": 7,
     "keep-entries-that-conflict": 3,

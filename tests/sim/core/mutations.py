@@ -73,7 +73,7 @@ MUTATIONS: Final[dict[str, FunctionMutation]] = {
     "vote-for-logs-that-are-behind": FunctionMutation(
         RaftLog.is_up_to_date, "return term >", "return 1 or term >"
     ),
-    "answer-reads-unconfirmed": FunctionMutation(
+    "serve-reads-unconfirmed": FunctionMutation(
         ReadIndexQueue.take_confirmed,
         "self._waiting[0].number <= agreed",
         "True",
