@@ -23,8 +23,8 @@ class RpcDispatcher:
 
     At most `max_calls` calls, with a bounded total size, run at a time. Further calls are queued,
     because the caller may have abandoned some that are still running here. When the queue reaches
-    the same limits, reading from the connection pauses. Calls are also queued when too many start
-    in one event loop iteration.
+    the same limits, a member's calls fail, and a non-member's connection pauses. Calls are also
+    queued when too many start in one event loop iteration.
     """
 
     def __init__(
@@ -44,15 +44,18 @@ class RpcDispatcher:
 
     def dispatch(self, call: RpcRequest, handler: RpcHandler | None) -> None:
         """Runs `handler` for an incoming RPC, or queues the call if too many are running. A
-        `handler` of None means an unknown method: an error response is queued, and the caller must
-        flush the connection.
+        `handler` of None means an unknown method. The caller must flush the connection, because an
+        error response may be queued.
         """
         if handler is None:
             self._send(RpcResponse(call.number, error=f"unknown method {call.method}"))
+        elif self.member and self._is_full(len(self._queue), self._queued_bytes):
+            # A pause would also stop the Raft messages for which the running calls wait.
+            self._send(RpcResponse(call.number, error="too many calls are waiting"))
         elif self._queue or not self._has_capacity or not self.context.scheduler.try_start_call():
             self._queue.append((call, handler, self._loop.time()))
             self._queued_bytes += len(call.body)
-            if self._is_full(len(self._queue), self._queued_bytes):
+            if not self.member and self._is_full(len(self._queue), self._queued_bytes):
                 self.connection.pause()
             if self._has_capacity:
                 self.context.scheduler.enqueue_dispatcher(self)
@@ -98,13 +101,13 @@ class RpcDispatcher:
         """Starts the oldest queued call. Returns whether another one can start now."""
         if not self._queue or not self._has_capacity:
             return False
-        was_full = self._is_full(len(self._queue), self._queued_bytes)
+        was_paused = not self.member and self._is_full(len(self._queue), self._queued_bytes)
         call, handler, arrived_at = self._queue.popleft()
         self._queued_bytes -= len(call.body)
         call.timeout -= self._loop.time() - arrived_at
         if call.timeout > 0:  # otherwise the caller has already timed out
             self._start(call, handler)
-        if was_full and not self._is_full(len(self._queue), self._queued_bytes):
+        if was_paused and not self._is_full(len(self._queue), self._queued_bytes):
             self.connection.resume()
         return bool(self._queue) and self._has_capacity
 

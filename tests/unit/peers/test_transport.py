@@ -177,6 +177,31 @@ async def test_rpcs_over_concurrency_limit_are_queued() -> None:
         assert slow.max_in_flight == 3
 
 
+@pytest.mark.parametrize(
+    "limits",
+    [replace(FAST_LIMITS, max_calls=2), replace(FAST_LIMITS, max_queued_control_bytes=2000)],
+    ids=["count", "size"],
+)
+async def test_abandoned_rpcs_do_not_block_raft_messages(limits: PeerLimits) -> None:
+    async with connected_members(2, limits=limits) as (one, two):
+
+        async def wait_for_heartbeats(_member: int, body: bytes) -> bytes:
+            await eventually(lambda: len(two.received) == 5)
+            return body
+
+        two.peers.register_rpc_handler(PeerMethod.PROBE, wait_for_heartbeats)
+        for _ in range(4):  # two run, and two are queued
+            call = one.peers.call_in_steps(2, PeerMethod.PROBE, bytes(1000), 2 * TIMEOUT_S)
+            next(call)
+            call.close()
+            one.peers.send([heartbeat(2, 1)])
+        await eventually(lambda: len(two.received) == 4)
+        with pytest.raises(PeerCallError, match="too many calls"):
+            await one.peers.call(2, PeerMethod.PROBE, b"", TIMEOUT_S)
+        one.peers.send([heartbeat(2, 1)])
+        await eventually(lambda: len(two.received) == 5)
+
+
 async def test_non_member_can_call_only_public_methods() -> None:
     node = Node(1)
     node.peers.register_rpc_handler(PeerMethod.PROBE, echo, public=True)
