@@ -83,10 +83,6 @@ class InProcessChannel:
         """
         self._stream_methods.update({method.path.encode(): method for method in streams})
 
-    def has_method(self, path: bytes) -> bool:
-        """Returns whether the server has a method with this path."""
-        return path in self._dispatcher.batches or path in self._stream_methods
-
     def call(
         self,
         head: RequestHeaders,
@@ -116,6 +112,7 @@ class InProcessChannel:
         if head.timeout is not None:
             call.expire_in(head.timeout)
             if head.timeout < _MIN_TIMEOUT_S:
+                self._dispatcher.stats.started[head.path] += 1
                 return call  # it expires before a service could handle it
         self._dispatcher.batches[head.path].append((call, 0, head, message))
         self._dispatcher.wake()

@@ -211,8 +211,6 @@ class FuzzTarget:
             path = call.method.path.encode()
             messages = [message.SerializeToString() for message in call.messages]
             messages = [call.corrupted] if call.corrupted else messages
-            if not loopback.has_method(path):
-                raise FuzzFailureError(f"unknown method {call.method.path}")
             head = RequestHeaders(path, {})
             origin = InProcessPeer(call.user or None)
             if path in self._server.dispatcher.batches:

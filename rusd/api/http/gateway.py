@@ -185,8 +185,6 @@ class JsonGateway:
                 exchange.discard_messages()
         if body.error is not None and not body.messages:
             respond_with_error(exchange, body.error)
-        elif not self._channel.has_method(route.method):
-            respond_with_error(exchange, _unknown_method_status(route))
         elif route.server_streaming:
             _StreamResponder(self, exchange, route).open(self._channel, head, body)
         else:
@@ -579,8 +577,3 @@ def _grpc_request_headers(route: GatewayRoute, request: HttpRequest) -> RequestH
     timeout = headers.get("grpc-timeout")
     seconds = parse_timeout(timeout.encode("latin-1")) if timeout else None
     return RequestHeaders(route.method, MappingProxyType(metadata), seconds)
-
-
-def _unknown_method_status(route: GatewayRoute) -> Status:
-    service, method = route.method.decode()[1:].split("/")
-    return Status(Code.UNIMPLEMENTED, f"unknown method {method} for service {service}")

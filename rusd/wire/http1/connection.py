@@ -167,6 +167,8 @@ class Http1Exchange:
         self.keep_alive = self.keep_alive and not connection.draining
         if not self.keep_alive:
             fields = [*fields, ("Connection", "close")]
+        elif not self._chunked and not self.is_streaming:  # HTTP/1.0 (RFC 9112 appendix C.2.2)
+            fields = [*fields, ("Connection", "keep-alive")]
         try:
             reason = HTTPStatus(status).phrase
         except ValueError:
@@ -414,6 +416,7 @@ class Http1Connection(asyncio.Protocol):
                 exchange.respond(HttpResponse(500, b"internal error\n"))
 
     def _reject_request(self, response: HttpResponse) -> None:
+        self._closing = True
         self._unparsed_input = b""
         exchange = Http1Exchange(self, ParsedRequest(HttpRequest("", ""), "1", keep_alive=False))
         self._exchange = exchange
@@ -428,9 +431,9 @@ class Http1Connection(asyncio.Protocol):
         self._timeout_started_at = monotonic()
         if self._upgraded is not None:
             self._close_upgraded()
-        elif exchange.keep_alive:
+        elif exchange.keep_alive and not self.draining:
             self.process_input()
-        elif self._error_response is None:
+        elif not self._closing:
             self.close()
 
     def _close_upgraded(self) -> None:
@@ -450,7 +453,6 @@ class Http1Connection(asyncio.Protocol):
 
     def _close_lingering(self) -> None:
         """Closes the connection after giving the client time to read the response."""
-        self._closing = True
         transport = self._transport
         if transport is not None and half_close_transport(transport):
             transport.resume_reading()

@@ -89,7 +89,6 @@ class RequestParser:
             self._upgrade_target = b""
             if request.is_websocket_upgrade and not _announces_body(request):
                 return rest
-            return self._parse(self._head_without_upgrade(target) + rest)
         except httptools.HttpParserCallbackError as error:
             if isinstance(error.__context__, HttpParseError):
                 raise error.__context__ from None
@@ -98,7 +97,10 @@ class RequestParser:
             raise
         except httptools.HttpParserError as error:
             raise HttpParseError(400, f"malformed request: {error}") from None
-        return b""
+        else:
+            return b""
+        # Within an `except` block, its exception would replace the `__context__` used above.
+        return self._parse(self._head_without_upgrade(target) + rest)
 
     def _head_without_upgrade(self, target: bytes) -> bytes:
         """Removes the last parsed request from the queue, and returns its request line and headers
@@ -107,12 +109,12 @@ class RequestParser:
         The server ignores upgrades to protocols other than WebSocket, as it may, but the llhttp
         parser stops at such a request.
         """
-        request = self.requests.pop().request
+        request, minor_version, _ = self.requests.pop()
         fields = [
             f"{name}: {value}" for name, value in request.headers.items() if name != "upgrade"
         ]
         head = "\r\n".join(["", *fields, "", ""]).encode("latin-1")
-        return b"%b %b HTTP/1.1%b" % (request.method.encode(), target, head)
+        return b"%b %b HTTP/1.%d%b" % (request.method.encode(), target, int(minor_version), head)
 
     def on_message_begin(self) -> None:
         self.is_idle = False

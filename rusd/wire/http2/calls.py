@@ -288,6 +288,7 @@ class CallTable:
         call = self._calls.get(stream_id)
         if self.transport is None or call is None or call.state != DISPATCHED:
             return
+        self._ensure_stream(stream_id, call)  # only closing a `Stream` releases what is retained
         self.inbound.retain(stream_id, call.request_bytes + _WAITING_CALL_BYTES)
         self.backpressure.deferred_calls[stream_id] = retry
 
@@ -720,6 +721,8 @@ class CallTable:
             if call.state == DISPATCHED and not isinstance(call, Stream):
                 self.stats.record_finished(call.route.head.path, Code.CANCELLED)
         remaining = {stream.id: stream for stream in streams.full_streams()}
+        for stream in remaining.values():
+            stream.state = RESPONDING  # it may still expire before `close_batch` reaches it
         self._calls.clear()
         self._calls.update(remaining)
         streams.abandoned_call_count = 0
@@ -737,7 +740,6 @@ class CallTable:
         """
         for stream in list(islice(self._calls.values(), self.MAX_CLOSED_PER_STEP)):
             assert isinstance(stream, Stream), "`cancel_all` leaves only Stream objects"
-            stream.state = RESPONDING
             self._close_stream(stream)
         return bool(self._calls)
 

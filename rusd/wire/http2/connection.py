@@ -659,8 +659,7 @@ class Http2Connection:
 
     def close(self) -> None:
         """Sends GOAWAY and closes the connection, dropping open calls."""
-        if self._state != _CLOSED:
-            self._close_with_goaway(ErrorCode.NO_ERROR, "")
+        self._close_with_goaway(ErrorCode.NO_ERROR, "")
 
     def abort(self) -> None:
         """Closes the connection immediately, without GOAWAY."""
@@ -677,9 +676,9 @@ class Http2Connection:
             extra = {"peer": self.calls.remote, "code": code.name, "reason": reason}
             self._log.info("closing connection", extra=extra)
         self._drop_pending_work()
-        self._outbound_flow.write(
-            encode_goaway(self._streams.last_stream_id, code, reason.encode()), size=0
-        )
+        # It must not exceed the ID in an earlier GOAWAY (RFC 9113 section 6.8).
+        last_id = min(self._streams.last_stream_id, self._streams.max_accepted_stream_id)
+        self._outbound_flow.write(encode_goaway(last_id, code, reason.encode()), size=0)
         self._state = _CLOSED
 
     def _drop_pending_work(self) -> None:

@@ -93,7 +93,6 @@ class Http2StreamError(Exception):
     def __init__(self, code: ErrorCode, reason: str) -> None:
         super().__init__(reason)
         self.code = code
-        self.reason = reason
 
 
 def read_u32(data: bytes, position: int) -> int:

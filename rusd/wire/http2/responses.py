@@ -40,7 +40,8 @@ def encode_trailers(status: Status | None) -> bytes:
     block = encode_header_field(b"grpc-status", b"%d" % status.code)
     if status.message:
         # A longer text could exceed a frame, or the header list that clients accept.
-        block += encode_header_field(b"grpc-message", percent_encode(status.message[:2048]))
+        text = status.message.encode("utf-8", "replace")[:2048].decode("utf-8", "ignore")
+        block += encode_header_field(b"grpc-message", percent_encode(text))
     return block
 
 

@@ -21,10 +21,27 @@ class MemorySocket(FakeTransport):
     def __init__(self, protocol: asyncio.Protocol) -> None:
         super().__init__()
         self.protocol: Any = protocol
+        self.can_half_close = False
+        self.half_closed = False
         protocol.connection_made(self)
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
         self.protocol = protocol
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        self.write_buffer_limits = high, low
+
+    def can_write_eof(self) -> bool:
+        return self.can_half_close
+
+    def write_eof(self) -> None:
+        self.half_closed = True
+
+    def take_written(self) -> bytes:
+        """Returns what the protocol has written since the last call."""
+        data = bytes(self.written)
+        self.written.clear()
+        return data
 
     async def deliver(self, data: bytes) -> None:
         """Passes `data` to the protocol once that reads. Drops it if that takes a timer."""

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.support.node.virtual_time import now
 from tests.support.wire.harness import RawClient, RunningServer, serving
 
 
@@ -28,3 +29,10 @@ def client(shared_server: RunningServer) -> Iterator[RawClient]:
         yield raw
     with RawClient(shared_server.port) as other:
         other.assert_echo_works()
+
+
+@pytest.fixture
+def virtual_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes the server read the event loop's clock."""
+    for module in ("server", "latency", "http1.connection", "http2.connection", "http2.calls"):
+        monkeypatch.setattr(f"rusd.wire.{module}.monotonic", now)

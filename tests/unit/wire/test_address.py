@@ -13,8 +13,9 @@ from typing import Any
 import pytest
 import uvloop
 
-from rusd.wire.address import client_network, connect
+from rusd.wire.address import client_network, connect, remote_address
 from tests.support.fake_dns import fake_dns
+from tests.support.node.virtual_time import in_virtual_time, now
 
 
 @pytest.mark.parametrize(
@@ -30,6 +31,16 @@ from tests.support.fake_dns import fake_dns
 )
 def test_client_network_is_ipv4_address_or_ipv6_prefix(remote: str, expected: str) -> None:
     assert client_network(remote) == expected
+
+
+async def test_dial_error_names_the_address_and_the_reason() -> None:
+    with pytest.raises(ConnectionRefusedError, match=r"^dial 127.0.0.1:1: Connection refused$"):
+        await connect(asyncio.Protocol, "127.0.0.1", 1, 20)
+    with pytest.raises(FileNotFoundError, match=r"^dial /absent: No such file or directory$"):
+        await connect(asyncio.Protocol, "/absent", 0, 20)
+    for source in ("no-address", "fe80::1%.."):
+        with pytest.raises(OSError, match=r"^dial 127.0.0.1:1: (?!Unknown error)"):
+            await connect(asyncio.Protocol, "127.0.0.1", 1, 20, source)
 
 
 def test_lookup_that_fails_after_a_timeout_is_not_an_unhandled_exception() -> None:
@@ -119,3 +130,24 @@ def test_descriptor_is_closed_exactly_once(
         transports.clear()
         gc.collect()
         os.close(reused)  # raises if the connection has closed it again
+
+
+@pytest.mark.parametrize(
+    ("name", "text"), [(("::1", 9, 0, 0), "[::1]:9"), ("/a", "/a"), (None, "")]
+)
+def test_remote_address_of_each_family(name: object, text: str) -> None:
+    assert remote_address(asyncio.Transport({"peername": name})) == text
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs 127.0.0.2")
+@in_virtual_time
+async def test_last_address_gets_the_whole_timeout() -> None:
+    """No attempt completes, because this event loop does not poll sockets."""
+    with fake_dns() as dns:
+        dns.records["peer"] = ("127.0.0.1", "127.0.0.2", "127.0.0.3")
+        dialing = asyncio.create_task(connect(asyncio.Protocol, "peer", 1, 2))
+        while len(asyncio.all_tasks()) < 3 and not dialing.done():  # stops the clock for the lookup
+            await asyncio.sleep(0)
+        with pytest.raises(TimeoutError, match=" and ".join(dns.records["peer"])):
+            await dialing
+    assert now() == 2.5

@@ -1,12 +1,16 @@
 """Call statistics: each call is counted once when it starts and once when it finishes."""
 
+import logging
 from collections.abc import Callable
+
+import pytest
 
 from rusd.wire.call_stats import CallCounts
 from rusd.wire.grpc import Code
 from rusd.wire.http2 import frames
 from rusd.wire.http2.frames import ErrorCode
 from rusd.wire.latency import LatencyRecorder
+from rusd.wire.refusals import Limit, Refusals
 from rusd.wire.service import UnaryCall
 from tests.support.members import wait_for
 from tests.support.wire.harness import TIMEOUT_S, RawClient, RunningServer, prefixed, serving
@@ -134,3 +138,11 @@ def test_requeued_call_is_counted_once() -> None:
         assert finished_by_code(counts(running), ECHO) == {Code.OK: 1}
         assert counts(running).started[ECHO] == 1
         assert sum(latency.histograms[ECHO].counts) == 1
+
+
+def test_refusals_are_logged_once_per_limit_and_second(caplog: pytest.LogCaptureFixture) -> None:
+    refusals = Refusals(logging.getLogger("wire"), iter([5, 5.9, 5.9, 6]).__next__)
+    for limit in (Limit.MEMORY, Limit.MEMORY, Limit.SLOW_CLIENT, Limit.MEMORY):
+        refusals.record(limit, "a:1", "why")
+    logged = ["{limit} {peer} {reason} {total}".format_map(vars(each)) for each in caplog.records]
+    assert logged == ["memory a:1 why 1", "slow-client a:1 why 1", "memory a:1 why 3"]

@@ -26,6 +26,7 @@ def test_fd_budget_reserves_descriptors_from_clients(limited: int) -> None:
     budget = FdBudget(NULL_LOGGER)
     assert limited / 2 <= budget.clients.fd_ceiling
     assert budget.clients.fd_ceiling < budget.monitoring.fd_ceiling < budget.peers.fd_ceiling
+    assert budget.peers.fd_ceiling - budget.clients.fd_ceiling <= 160
     # An incoming snapshot is a second database.
     assert budget.peers.fd_ceiling + 2 * max_database_files() < limited
     assert max_database_files() >= 20, "RocksDB's minimum"

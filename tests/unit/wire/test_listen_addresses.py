@@ -6,6 +6,7 @@ import pytest
 
 from rusd.config.url import parse_urls
 from rusd.wire.listen_addresses import resolve_listen_addresses
+from tests.support.storage.system_calls import failing_with
 
 
 def has_ipv6() -> bool:
@@ -65,3 +66,10 @@ def test_localhost_shares_sockets_with_its_addresses() -> None:
     assert schemes_by_address("http://localhost:1,https://127.0.0.1:1") == by_name | {
         "127.0.0.1:1": "http https"
     }
+
+
+def test_localhost_needs_no_resolver(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(socket, "getaddrinfo", failing_with(socket.EAI_NONAME))
+    addresses = resolve_listen_addresses(parse_urls("http://localhost:1,https://localhost:2"))
+    found = [(str(each), each.is_plain, each.is_secure) for each in addresses]
+    assert found == [("127.0.0.1:1", True, False), ("127.0.0.1:2", False, True)]

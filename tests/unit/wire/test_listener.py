@@ -2,9 +2,11 @@
 
 import asyncio
 import os
+import resource
 import socket
 import sys
 from contextlib import suppress
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +15,10 @@ import pytest
 from rusd.config.url import parse_url
 from rusd.runtime.syscalls import private_files
 from rusd.wire.listener import FdQuota, Listener, ProtocolFactory, bind_tcp, with_optional_tls
+from tests.support.files import count_readable
+from tests.support.inprocess_member import until
+from tests.support.node.virtual_time import in_virtual_time
+from tests.support.wire.memory_socket import MemorySocket
 
 
 class Echo(asyncio.Protocol):
@@ -49,12 +55,16 @@ async def test_listener_pauses_while_fd_quota_is_exhausted() -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads a Linux sysctl")
-def test_burst_of_connections_is_queued_up_to_the_kernel_limit() -> None:
+async def test_burst_of_connections_is_queued_up_to_the_kernel_limit() -> None:
     limit = int(Path("/proc/sys/net/core/somaxconn").read_text())
     with bind_tcp("127.0.0.1", 0) as listening:
-        for _ in range(min(limit, 1500)):
+        listener = Listener("127.0.0.1", 0, asyncio.Protocol, bound=listening)
+        for number in range(min(limit, 1500)):
+            if number == min(limit, 1500) - 50:
+                await listener.start()
             # It stays in the queue. If that is full, the kernel drops the SYN.
             socket.create_connection(listening.getsockname(), timeout=5).close()
+        listener.close()
 
 
 @pytest.mark.parametrize("full", [False, True])
@@ -104,6 +114,10 @@ async def test_listener_replaces_only_stale_unix_socket(tmp_path: Path) -> None:
         Listener(path, 0, lambda: Echo(b""))
     listener.close()
     assert not Path(path).exists()
+    successor = Listener(path, 0, lambda: Echo(b""))
+    listener.close()
+    assert (successor.address, Path(path).exists()) == ((path, 0), True)
+    successor.close()
 
 
 async def test_relative_unix_socket_works_in_long_directory(
@@ -145,3 +159,90 @@ async def test_listener_detects_tls_from_first_byte() -> None:
         assert await reader.read(1) == b"", "a silent connection is closed in time"
     writer.close()
     listener.close()
+
+
+@pytest.mark.parametrize(("plain", "response"), [(True, b"plain GET"), (False, b"tls GET")])
+@in_virtual_time
+async def test_tls_listener_keeps_serving_plaintext_only_if_allowed(
+    plain: bool, response: bytes
+) -> None:
+    factory = with_optional_tls(lambda: Echo(b"plain "), lambda _: lambda: Echo(b"tls "), plain, 1)
+    client = MemorySocket(factory())
+    for data in (b"G", b"ET"):
+        await client.deliver(data)
+        await asyncio.sleep(2)
+    assert client.written == response
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs TCP_KEEPIDLE")
+def test_listener_has_etcds_tcp_keepalive() -> None:
+    options = socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL, socket.TCP_KEEPCNT
+    with bind_tcp("127.0.0.1", 0) as listening:
+        assert listening.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+        assert [listening.getsockopt(socket.IPPROTO_TCP, each) for each in options] == [30, 30, 9]
+
+
+@pytest.mark.medium
+async def test_listener_counts_each_pause_until_it_is_closed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("rusd.wire.listener.monotonic", count(1000).__next__)
+    paused = asyncio.Event()
+    quota = FdQuota(on_exhausted=paused.set)
+    listener = Listener("127.0.0.1", 0, lambda: Echo(b"x"), quota)
+    await listener.start()
+    for ceiling in (sys.maxsize, 0, sys.maxsize, 0):
+        paused.clear()
+        quota.fd_ceiling = ceiling
+        reader, writer = await asyncio.open_connection(*listener.address)
+        assert await reader.read(1) == b"x"
+        writer.close()
+        assert paused.is_set() == (ceiling == 0)
+    before = quota.paused_seconds
+    while quota.paused_seconds < before + 2:  # each poll takes a second on the patched clock
+        await asyncio.sleep(0)
+    listener.close()
+    await asyncio.sleep(0.2)
+    assert quota.paused_seconds == before + 2 < 1000
+
+
+@pytest.mark.medium
+def test_listener_pauses_at_the_descriptor_limit_and_retries_a_failed_resume() -> None:
+    async def poll_without_descriptors() -> None:
+        before_s = quota.paused_seconds
+        limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+        try:
+            await until(lambda: quota.paused_seconds > before_s)
+        finally:
+            resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+
+    async def serve() -> None:
+        with bind_tcp("127.0.0.1", 0) as bound:
+            listener = Listener("127.0.0.1", 0, lambda: Echo(b"x"), quota, bound)
+            await listener.start()
+            socket.create_connection(listener.address).close()
+            assert count_readable([bound], 20)
+            while count_readable([bound], 0):  # ends before the protocol is created
+                await asyncio.sleep(0)
+        await poll_without_descriptors()
+        polled_s = quota.paused_seconds
+        while quota.paused_seconds == polled_s:  # ends between a poll and the task that it starts
+            await asyncio.sleep(0)
+        await poll_without_descriptors()
+        reader, writer = await asyncio.open_connection(*listener.address)
+        assert await asyncio.wait_for(reader.read(1), 20) == b"x"
+        writer.close()
+        listener.close()
+
+    quota = FdQuota()
+    asyncio.run(serve())  # uvloop creates the protocol in the callback that accepts
+
+
+def test_port_can_be_bound_again_while_its_connections_linger() -> None:
+    with bind_tcp("127.0.0.1", 0) as listening:
+        address = listening.getsockname()
+        listening.settimeout(20)
+        with socket.create_connection(address):
+            listening.accept()[0].close()
+    bind_tcp(*address).close()

@@ -14,8 +14,10 @@ from rusd.wire.limits import MIB, ServerLimits
 from rusd.wire.memory_budget import MemoryBudget, MemoryUnavailableError, Reservation
 from rusd.wire.refusals import Limit, Refusals
 from tests.support.inprocess_member import until
+from tests.support.node.virtual_time import in_virtual_time
 from tests.support.wire.harness import RawClient, dial, prefixed, read_until_closed, serving
 from tests.support.wire.http2.in_memory import InMemoryConnection
+from tests.support.wire.memory_socket import reachable
 
 LIMITS = ServerLimits(max_total_buffered_bytes=2 * MIB, check_interval=0.1)
 
@@ -77,8 +79,8 @@ class Consumer:
         self.buffered_bytes = 0
 
 
-def new_budget() -> MemoryBudget:
-    return MemoryBudget(100 * MIB, Refusals(logging.getLogger("wire")))
+def new_budget(size_mib: int = 100) -> MemoryBudget:
+    return MemoryBudget(size_mib * MIB, Refusals(logging.getLogger("wire")))
 
 
 def waiting(budget: MemoryBudget, user: str, size: int) -> Reservation:
@@ -289,3 +291,207 @@ async def test_waiter_is_woken_by_a_client_that_reads_and_not_by_polling() -> No
     assert reservation.waiter
     await client.feed(frames.encode_window_update(0, 4 * MIB))
     await until(lambda: reservation.size_bytes, "the reservation is granted")
+
+
+@in_virtual_time
+async def test_reservation_grows_or_restarts_with_twice_its_size() -> None:
+    budget = new_budget(160)
+    hog, read, small = (Reservation(budget, (user, "")) for user in "abc")
+    hog.take(90 * MIB)
+    read.take(30 * MIB)
+    cancelled = waiting(budget, "d", 99 * MIB)
+    read.take(10 * MIB)
+    for _ in range(2):
+        small.take(32 << 10)
+        small.release()
+    with pytest.raises(MemoryUnavailableError):
+        read.take(1)
+    assert budget.reserved_bytes == 90 * MIB
+    granted = asyncio.Event()
+    read.wait(granted.set)
+    cancelled.release()
+    await asyncio.sleep(1)
+    hog.resize(50 * MIB)
+    await granted.wait()
+    read.take(41 * MIB)
+    assert (read.size_bytes, cancelled.size_bytes) == (80 * MIB, 0)
+    hog.resize(20 * MIB)
+    read.take(1000 * MIB)
+    assert budget.reserved_bytes == 150 * MIB, "a response of any size can be built"
+
+
+@pytest.mark.parametrize("change", ["cancel", "resize"])
+@in_virtual_time
+async def test_waiter_proceeds_when_the_first_leaves_or_the_budget_grows(change: str) -> None:
+    budget = new_budget()
+    Reservation(budget, ("", "")).take(50 * MIB)
+    first, second = (waiting(budget, "a", size * MIB) for size in (40, 20))
+    await asyncio.sleep(1)
+    assert not second.size_bytes
+    if change == "cancel":
+        first.release()
+    else:
+        budget.resize(200 * MIB)
+    await asyncio.sleep(1)
+    assert (second.size_bytes, budget.is_contended) == (20 * MIB, False)
+
+
+async def test_queued_requests_count_once_and_never_exhaust_the_budget() -> None:
+    budget = new_budget(160)
+    upload, queue = (Reservation(budget, (user, "")) for user in "ab")
+    upload.take(50 * MIB)
+    upload.cover_request(10 * MIB)
+    for size, fits, reserved in ((5, True, 0), (60, True, 50), (111, False, 50), (110, True, 100)):
+        assert (queue.try_resize_for_requests(size * MIB), queue.size_bytes) == (
+            fits,
+            reserved * MIB,
+        )
+    upload.resize(200 * MIB)
+    assert queue.try_resize(99 * MIB)
+    upload.release()
+    assert budget.reserved_request_bytes == 0
+
+
+@pytest.mark.parametrize("used_mib", [50, 51, 100, 101, 125, 126])
+@in_virtual_time
+async def test_budget_pauses_streams_before_it_closes_the_largest_connection(used_mib: int) -> None:
+    budget = new_budget()
+    small, large = Consumer("small", MIB), Consumer("large", (used_mib - 1) * MIB)
+    budget.connections = small, large
+    budget.record_buffered(used_mib * MIB)
+    assert (budget.is_tight, budget.is_exhausted) == (used_mib > 50, used_mib > 100)
+    resumed: list[bool] = []
+    budget.pause(small, lambda: resumed.append(budget.is_exhausted))
+    await asyncio.sleep(1)
+    assert (small.buffered_bytes, large.buffered_bytes == 0) == (MIB, used_mib > 125)
+    assert budget.refusals.counts[Limit.MEMORY] == (used_mib > 125)
+    for size in (0, 110, 0):
+        large.buffered_bytes = size * MIB
+        budget.check_slow_clients()
+        await asyncio.sleep(1)
+    assert resumed == [False]
+
+
+@pytest.mark.parametrize(
+    ("buffered_mib", "read_mib", "is_free"), [(6, 5, False), (6, 6, True), (0, 0, True)]
+)
+@in_virtual_time
+async def test_overtaker_uses_the_headroom_until_its_response_is_read(
+    buffered_mib: int, read_mib: int, is_free: bool
+) -> None:
+    budget = new_budget()
+    client, _ = budget.connections = Consumer("", 0, 9 * MIB), Consumer("slow", 80 * MIB)
+    budget.check_slow_clients()
+    _, second, first = (waiting(budget, "a", size) for size in (20 * MIB, 6 * MIB + 1, 6 * MIB))
+    budget.check_slow_clients()
+    await asyncio.sleep(1)
+    assert (first.size_bytes, second.size_bytes) == (6 * MIB, 0)
+    client.buffered_bytes = buffered_mib * MIB
+    client.transferred_bytes += read_mib * MIB
+    first.release()
+    await asyncio.sleep(1)
+    assert bool(second.size_bytes) == is_free
+
+
+@pytest.mark.parametrize(
+    ("is_paced", "buffered", "left"), [(True, 5000, 0), (False, 5000, 5000), (True, 9, 9)]
+)
+async def test_reservations_count_against_a_client_only_if_it_stalls_them(
+    is_paced: bool, buffered: int, left: int
+) -> None:
+    budget = new_budget()
+    (client,) = budget.connections = (Consumer("client", buffered, 1000 * MIB),)
+    for _ in range(2):
+        upload = Reservation(budget, ("", "client"))
+        upload.take(30 * MIB)
+        upload.set_client_paced(is_paced=is_paced)
+    waiting(budget, "a", 70 * MIB).release()
+    waiting(budget, "a", 30 * MIB)
+    for _ in range(16):
+        assert client.buffered_bytes
+        budget.check_slow_clients()
+    assert client.buffered_bytes == left
+    upload.release()
+    assert upload not in budget.client_paced
+
+
+@in_virtual_time
+async def test_users_share_memory_by_bytes_and_nothing_overtakes_beyond_the_budget() -> None:
+    budget = new_budget()
+    hog = Reservation(budget, ("", ""))
+    hog.resize(99 * MIB)
+    greedy = waiting(budget, "a", 60 * MIB)
+    modest = [waiting(budget, "b", size * MIB) for size in (20, 1)]
+    waiting(budget, "a", MIB // 4).release()
+    await asyncio.sleep(1)
+    assert budget.reserved_bytes == 99 * MIB
+    hog.resize(10 * MIB)
+    await asyncio.sleep(1)
+    assert [each.size_bytes for each in (greedy, *modest)] == [0, 20 * MIB, MIB]
+
+
+@in_virtual_time
+async def test_budget_forgets_cancelled_waiters_overtakers_and_closed_connections() -> None:
+    budget = new_budget()
+    Reservation(budget, ("", "")).take(80 * MIB)
+    (closed,) = budget.connections = (Consumer("closed", MIB),)
+    _, cancelled, overtaker = (waiting(budget, "a", size * MIB) for size in (20, 30, 1))
+    budget.check_slow_clients()
+    await asyncio.sleep(1)
+    cancelled.release()
+    overtaker.release()
+    budget.connections = ()
+    budget.check_slow_clients()
+    assert budget.waiting_count == 1
+    assert not {id(closed), id(cancelled), id(overtaker)} & set(map(id, reachable(budget)))
+
+
+@in_virtual_time
+async def test_smallest_waiter_overtakes_after_a_smaller_one_is_cancelled() -> None:
+    budget = new_budget()
+    Reservation(budget, ("", "")).take(80 * MIB)
+    _, cancelled, small, _ = (waiting(budget, "a", size * MIB) for size in (20, 1, 2, 30))
+    cancelled.release()
+    budget.check_slow_clients()
+    await asyncio.sleep(1)
+    assert small.size_bytes == 2 * MIB
+
+
+@in_virtual_time
+async def test_restarted_read_waits_for_no_more_than_the_largest_reservation() -> None:
+    budget = new_budget(160)
+    hog, read = (Reservation(budget, (user, "")) for user in "ab")
+    hog.take(30 * MIB)
+    read.take(100 * MIB)
+    with pytest.raises(MemoryUnavailableError):
+        read.take(1)
+    read.wait(lambda: None)
+    hog.release()
+    await asyncio.sleep(1)
+    assert read.size_bytes == 130 * MIB
+
+
+@in_virtual_time
+async def test_heap_is_trimmed_ten_times_a_second_while_memory_is_tight(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    trims: list[int] = []
+    monkeypatch.setattr("rusd.wire.memory_budget.trim_heap", trims.append)
+    reservation = Reservation(new_budget(), ("", ""))
+    for size_mib, count in ((50, 0), (51, 1), (52, 1), (53, 2)):
+        reservation.resize(size_mib * MIB)
+        assert trims == [125 * MIB] * count
+        await asyncio.sleep(0.06)
+
+
+@in_virtual_time
+async def test_stream_that_pauses_long_after_the_budget_has_shrunk_is_resumed() -> None:
+    budget = new_budget()
+    (hog := Reservation(budget, ("", ""))).take(40 * MIB)
+    budget.resize(30 * MIB)
+    assert budget.is_exhausted
+    await asyncio.sleep(1)
+    resumed = asyncio.Event()
+    budget.pause(hog, resumed.set)
+    hog.release()
+    await resumed.wait()

@@ -1,5 +1,6 @@
 """The server's lifecycle: protocol detection, keepalive, timeouts, drain and close."""
 
+import asyncio
 import time
 from collections.abc import Callable
 from contextlib import closing
@@ -10,8 +11,12 @@ import pytest
 
 from rusd.wire.http2 import frames
 from rusd.wire.http2.frames import ErrorCode
+from rusd.wire.limits import KIB, MIB
+from rusd.wire.refusals import Limit
 from rusd.wire.server import ServerLimits
+from rusd.wire.transport import half_close_transport
 from tests.support.heap import allocated_bytes
+from tests.support.node.virtual_time import block_loop, in_virtual_time, now
 from tests.support.wire.harness import (
     TIMEOUT_S,
     RawClient,
@@ -21,6 +26,9 @@ from tests.support.wire.harness import (
     read_until_closed,
     serving,
 )
+from tests.support.wire.http2.scripted_client import call
+from tests.support.wire.memory_socket import MemorySocket, connect
+from tests.support.wire.virtual_server import VirtualServer, settle
 
 SHORT_TIMEOUTS = ServerLimits(
     check_interval=0.02,
@@ -227,3 +235,140 @@ def test_open_http2_stream_keeps_no_buffer_after_a_large_message() -> None:
         before = allocated_bytes()
         echo(60_000)
         assert allocated_bytes() - before < 40_000
+
+
+GREETING = frames.PREFACE + frames.encode_settings({})
+
+
+@pytest.mark.usefixtures("virtual_clock")
+@in_virtual_time
+async def test_calls_on_different_connections_expire_at_their_own_deadlines() -> None:
+    server = VirtualServer()
+    await server.dial(b"GET")
+    for timeout in ("2S", "1S", "3S"):
+        await server.dial(GREETING + call(1, "Hold", b"", ("grpc-timeout", timeout)))
+    for delay_s, still_open in ((0.9, 3), (0.2, 2), (0.8, 2), (0.2, 1), (1, 0)):
+        await asyncio.sleep(delay_s)
+        assert server.counts().open.total() == still_open
+
+
+@pytest.mark.usefixtures("virtual_clock")
+@in_virtual_time
+async def test_timeout_checks_resume_after_a_blocked_loop(caplog: pytest.LogCaptureFixture) -> None:
+    server = VirtualServer(idle_timeout=5)
+    await server.listen("127.0.0.1", 0)
+    await asyncio.sleep(1.5)
+    caplog.set_level("INFO", "wire")
+    await connect(server).disconnect()
+    silent = connect(server)
+    served = await server.dial(GREETING)
+    await asyncio.sleep(4)
+    block_loop(2)
+    await asyncio.sleep(0.9)
+    assert not silent.closed
+    block_loop(2)  # a loop that is always late skips only every other check
+    await settle()
+    assert (silent.closed, served.closed) == (True, False)
+    assert caplog.messages == ["closing connection: timed out waiting for the first request"]
+    await server.close()
+
+
+@pytest.mark.parametrize("is_graceful", [False, True])
+@pytest.mark.usefixtures("virtual_clock")
+@in_virtual_time
+async def test_shutdown_waits_for_the_last_connection_but_not_forever(is_graceful: bool) -> None:
+    server = VirtualServer()
+    await server.listen("127.0.0.1", 0)
+    ((_, port),) = server.addresses
+    undecided, leaving, staying = [
+        await server.dial(data) for data in (b"P", GREETING, frames.PREFACE)
+    ]
+    await leaving.disconnect()
+    assert staying.written, "the preface alone starts HTTP/2"
+    started_at = now()
+    stopping = asyncio.create_task(server.drain(5) if is_graceful else server.close())
+    await settle()
+    assert (undecided.closed, staying.closed) == (True, not is_graceful)
+    with pytest.raises(ConnectionRefusedError):
+        dial(port)
+    staying.closed = False  # as while its client does not read the rest
+    await stopping
+    assert staying.closed
+    assert now() - started_at == pytest.approx(7 if is_graceful else 2)
+    await staying.disconnect()
+    for without_connections in (server, VirtualServer()):
+        await asyncio.wait_for(without_connections.drain(5), 0.1)
+
+
+@in_virtual_time
+async def test_busy_server_postpones_new_connections() -> None:
+    server = VirtualServer()
+    server.dispatcher.frame_scheduler.exhaust_slice()
+    clients = served, closing, lost = [connect(server) for _ in range(3)]
+    for client in clients:
+        client.protocol.data_received(GREETING + call(1, "Echo"))
+        assert (client.reading, client.take_written()) == (False, b"")
+    closing.close()
+    await lost.disconnect()
+    await settle()
+    assert (served.reading, len(server.connections), server.events()) == (True, 1, ["batch 1"])
+
+
+@pytest.mark.usefixtures("virtual_clock")
+@in_virtual_time
+async def test_server_closes_a_stalled_client_that_exhausts_the_memory() -> None:
+    server = VirtualServer()
+    server.dispatcher.memory.resize(MIB)
+    for _ in range(2):  # more listeners do not make the checks more frequent
+        await server.listen("127.0.0.1", 0)
+    client = await server.dial(GREETING + call(1, "Large", b"1100000"))
+    await asyncio.sleep(14.5)
+    assert not client.closed
+    await asyncio.sleep(2)
+    assert (client.closed, server.refusals.counts[Limit.SLOW_CLIENT]) == (True, 1)
+    await server.close()
+
+
+@pytest.mark.parametrize(
+    ("sent", "limits"),
+    [(GREETING, (256 * KIB, 128 * KIB)), (b"GET", (MIB, 256 * KIB))],
+    ids=["HTTP/2", "HTTP/1.1"],
+)
+@in_virtual_time
+async def test_transport_pauses_at_the_water_marks_of_streams(sent: bytes, limits: object) -> None:
+    assert (await VirtualServer().dial(sent)).write_buffer_limits == limits
+
+
+@in_virtual_time
+async def test_half_close_disconnects_an_http2_client_whose_traffic_stays_counted() -> None:
+    server = VirtualServer()
+    client = await server.dial(GREETING + call(1, "Large", b"10"))
+    assert not client.protocol.eof_received()
+    await client.disconnect()
+    assert (server.bytes_received, server.bytes_sent) == (7, 15)
+
+
+@in_virtual_time
+async def test_http2_connection_discards_input_for_a_second_after_goaway() -> None:
+    client = await VirtualServer().dial(GREETING)
+    client.can_half_close = True
+    client.unread = 3 * MIB
+    await client.deliver(call(1, "Echo"))
+    assert not client.reading
+    client.unread = 0
+    client.protocol.close()
+    await asyncio.sleep(0.9)
+    assert (client.half_closed, client.reading, client.closed) == (True, True, False)
+    assert client.protocol.buffered_bytes == 0
+    await asyncio.sleep(0.2)
+    assert client.closed
+
+
+def test_half_close_aborts_a_connection_that_was_reset() -> None:
+    class ResetSocket(MemorySocket):
+        def write_eof(self) -> None:
+            raise ConnectionResetError
+
+    transport = ResetSocket(asyncio.Protocol())
+    transport.can_half_close = True
+    assert (half_close_transport(transport), transport.closed) == (False, True)

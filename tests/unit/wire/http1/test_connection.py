@@ -1,7 +1,9 @@
 """HTTP/1.1 connections: responses are sent in order, and ambiguous requests are rejected."""
 
+import asyncio
 import contextlib
 import queue
+import re
 import socket
 import time
 from collections.abc import Iterator
@@ -9,9 +11,13 @@ from collections.abc import Iterator
 import pytest
 
 from rusd.wire.http import HttpExchange, HttpRequest, HttpResponse
+from rusd.wire.refusals import Limit
 from rusd.wire.server import ServerLimits
 from tests.support.files import count_readable
+from tests.support.node.virtual_time import in_virtual_time, now
 from tests.support.wire.harness import TIMEOUT_S, RunningServer, dial, read_until_closed, serving
+from tests.support.wire.memory_socket import MemorySocket
+from tests.support.wire.virtual_server import VirtualServer, settle
 
 
 @pytest.fixture
@@ -97,6 +103,7 @@ BAD_REQUESTS = {
     "other version": b"GET / HTTP/2.0\r\nHost: x\r\n\r\n",
     "lower-case method": b"get / HTTP/1.1\r\nHost: x\r\n\r\n",
     "not a path": b"GET ftp://x/ HTTP/1.1\r\nHost: x\r\n\r\n",
+    "no authority": b"GET http:///a HTTP/1.1\r\nHost: x\r\n\r\n",
     "an authority": b"CONNECT x:1 HTTP/1.1\r\nHost: x\r\n\r\n",
     "CONNECT with a path": b"CONNECT / HTTP/1.1\r\nHost: x\r\n\r\n",
     "invalid IPv6 address": b"GET http://[/ HTTP/1.1\r\nHost: x\r\n\r\n",
@@ -390,3 +397,213 @@ def test_pipelining_flood_behind_streamed_response_closes_connection(manual: Man
             for _ in range(100):
                 raw.sendall(b"GET /now HTTP/1.1\r\nHost: x\r\n\r\n" * 100)
         assert manual.events.get(timeout=TIMEOUT_S) == "closed"
+
+
+NOW, ALONE, PARTS = (
+    b"GET /%b HTTP/1.1\r\nHost: x\r\n\r\n" % path for path in (b"now", b"alone", b"parts")
+)
+
+
+async def open_exchange(data: bytes) -> tuple[VirtualServer, MemorySocket, HttpExchange]:
+    handler = ManualHandler()
+    server = VirtualServer(handler.handle, max_header_bytes=100)
+    return server, await server.dial(data), handler.open.get_nowait()
+
+
+def take_text(client: MemorySocket) -> str:
+    """Returns the new output with "|" between its lines, and its invariable fields shortened."""
+    text = client.take_written().decode().replace("X-Content-Type-Options: ", "")
+    return re.sub(r"Date: \w+, \d\d \w+ \d{4} [\d:]{8} GMT", "Date", text).replace("\r\n", "|")
+
+
+def take_statuses(client: MemorySocket) -> list[int]:
+    return [int(status) for status in re.findall(r"HTTP/1.1 (\d+)", take_text(client))]
+
+
+@pytest.mark.parametrize(
+    ("request_", "response", "expected"),
+    [
+        (
+            ALONE,
+            HttpResponse(299, b"ab", "a/b", [("B", "2")]),
+            "299 |A: 1|Content-Type: a/b|B: 2|Content-Length: 2|nosniff|Date||ab",
+        ),
+        (
+            b"GET / HTTP/1.0\r\nConnection: keep-alive\r\n\r\n",
+            HttpResponse(304, b"", ""),
+            "304 Not Modified|A: 1|nosniff|Connection: keep-alive|Date||",
+        ),
+        (
+            b"GET / HTTP/1.0\r\n\r\n" + NOW,
+            HttpResponse(304, b"", ""),
+            "304 Not Modified|A: 1|nosniff|Connection: close|Date||",
+        ),
+    ],
+)
+@in_virtual_time
+async def test_response_says_whether_the_connection_stays_open(
+    request_: bytes, response: HttpResponse, expected: str
+) -> None:
+    _, client, exchange = await open_exchange(request_)
+    assert (exchange.secure, exchange.remote) == (False, "192.0.2.1:99")
+    exchange.headers.append(("A", "1"))
+    exchange.respond(response)
+    exchange.begin(500, [])
+    assert take_text(client) == f"HTTP/1.1 {expected}"
+    assert (client.closed, exchange.congested) == ("close" in expected, False)
+
+
+@pytest.mark.parametrize(("method", "body"), [(b"GET", "1|a|0||"), (b"HEAD", "")])
+@in_virtual_time
+async def test_streamed_response_has_one_head(method: bytes, body: str) -> None:
+    _, client, exchange = await open_exchange(ALONE.replace(b"GET", method))
+    exchange.begin(200, [])
+    exchange.begin(500, [])
+    exchange.respond(HttpResponse(500))
+    exchange.write(b"a")
+    exchange.end()
+    await settle()
+    assert take_text(client) == f"HTTP/1.1 200 OK|Transfer-Encoding: chunked|Date||{body}"
+
+
+@in_virtual_time
+async def test_bug_in_a_streamed_response_closes_connection(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    def handle(_: HttpRequest, exchange: HttpExchange) -> None:
+        exchange.begin(200, [])
+        raise RuntimeError
+
+    assert (await VirtualServer(handle).dial(NOW)).closed
+    assert caplog.messages == ["handler failed"]
+
+
+@in_virtual_time
+async def test_100_continue_is_sent_once_and_only_if_the_body_is_awaited() -> None:
+    expecting = CHUNKED + b"Expect: 100-Continue\r\n\r\n"
+    client = await VirtualServer().dial(expecting)
+    for data in (b"1\r\na\r\n", b"0\r\n\r\n", expecting + b"0\r\n\r\n", b"\r\n", expecting + b"z"):
+        await client.deliver(data)
+    assert take_statuses(client) == [100, 200, 200, 400]
+    for data in (CHUNKED + b"\r\n", ALONE + expecting):
+        assert not (await VirtualServer(ManualHandler().handle).dial(data)).written
+
+
+@pytest.mark.parametrize(("data", "status"), [(b"?" * 101, 400), (b"GET /" + b"a" * 100, 431)])
+@in_virtual_time
+async def test_rejected_client_has_a_second_to_read_the_response(data: bytes, status: int) -> None:
+    server, client, exchange = await open_exchange(ALONE)
+    client.can_half_close = True
+    await client.deliver(data)
+    assert (client.reading, client.closed) == (False, False)
+    exchange.respond(HttpResponse(200))
+    await client.deliver(NOW)
+    await asyncio.sleep(0.9)
+    assert take_statuses(client) == [200, status]
+    assert (client.half_closed, client.reading, client.closed) == (True, True, False)
+    await asyncio.sleep(0.2)
+    assert client.closed
+    assert server.refusals.counts[Limit.HEADER_SIZE] == (status == 431)
+
+
+@pytest.mark.parametrize("half_closes", [False, True])
+@pytest.mark.parametrize("obstacle", ["full write buffer", "busy event loop"])
+@in_virtual_time
+async def test_postponed_requests_are_served_later(obstacle: str, half_closes: bool) -> None:
+    server, client, exchange = await open_exchange(ALONE + NOW + NOW)
+    if obstacle == "full write buffer":
+        client.protocol.pause_writing()
+        assert not client.reading
+        asyncio.get_running_loop().call_soon(client.protocol.resume_writing)
+    else:
+        server.dispatcher.message_scheduler.exhaust_slice()
+    assert not half_closes or client.protocol.eof_received()
+    exchange.respond(HttpResponse(201))
+    assert (take_statuses(client), client.closed) == ([201], False)
+    assert half_closes or not client.reading
+    await settle()
+    assert (take_statuses(client), client.closed) == ([200, 200], half_closes)
+    await client.deliver(NOW)
+    assert take_statuses(client) == ([] if half_closes else [200])
+
+
+@pytest.mark.usefixtures("virtual_clock")
+@in_virtual_time
+async def test_idle_timeout_restarts_with_a_response_a_request_or_body_data() -> None:
+    async def is_open_after(seconds: float) -> bool:
+        await asyncio.sleep(seconds)
+        client.protocol.check_timeouts(now())
+        return not client.closed
+
+    _, client, exchange = await open_exchange(PARTS)
+    head = CHUNKED.replace(b" / ", b" /now ") + b"\r\n"
+    assert await is_open_after(5000)
+    exchange.respond(HttpResponse(200))
+    for data in (head, b"1\r\na\r\n", b"0\r\n\r\n", b"GET", b" /"):
+        assert await is_open_after(899)
+        await client.deliver(data)
+    client.protocol.pause_writing()
+    assert await is_open_after(2), "the client is still reading a response"
+    client.protocol.resume_writing()
+    assert not await is_open_after(0)
+
+
+@in_virtual_time
+async def test_half_close_abandons_a_request_that_listens_for_it() -> None:
+    _, client, exchange = await open_exchange(ALONE + PARTS)
+    assert client.protocol.eof_received()
+    client.protocol.resume_writing()
+    exchange.respond(HttpResponse(200))
+    client.protocol.check_timeouts(now())
+    assert client.closed
+    for request in (PARTS, NOW):
+        client = await VirtualServer(ManualHandler().handle).dial(request)
+        assert not client.protocol.eof_received()
+
+
+@in_virtual_time
+async def test_connection_reports_its_buffers_and_progress_to_the_memory_budget() -> None:
+    request = POST + b"Content-Length: 3\r\n\r\nabc"
+    server, client, exchange = await open_exchange(request)
+    await client.deliver(b"GET /")
+    connection = client.protocol
+    assert (connection.peer, connection.buffered_bytes) == ("192.0.2.1:99", 3 + 5)
+    client.stalled = True
+    exchange.respond(HttpResponse(200))
+    assert connection.buffered_bytes == 5 + client.unread
+    assert connection.transferred_bytes == len(request) + 5
+    total = len(request) + 5 + client.unread
+    assert server.dispatcher.memory.used_bytes == total
+    await client.disconnect()
+    connection.abort()
+    assert (connection.buffered_bytes, connection.transferred_bytes) == (0, total)
+    assert not server.dispatcher.memory.connections
+
+
+@pytest.mark.parametrize("is_streamed", [False, True])
+@in_virtual_time
+async def test_drain_closes_each_connection_after_its_current_request(is_streamed: bool) -> None:
+    server, busy, exchange = await open_exchange(ALONE)
+    idle, partial, queued = [await server.dial(data) for data in (NOW, NOW[:9], NOW)]
+    server.dispatcher.message_scheduler.exhaust_slice()
+    queued.protocol.data_received(NOW)
+    if is_streamed:
+        exchange.begin(200, [])
+    server.send_goaway()
+    assert [each for each in (busy, idle, partial, queued) if each.closed] == [idle]
+    await partial.deliver(NOW[9:])
+    exchange.begin(200, [])
+    exchange.end()
+    assert all("|Connection: close|" in take_text(each) for each in (partial, queued))
+    assert all(each.closed for each in (busy, partial, queued))
+
+
+@pytest.mark.parametrize("is_postponed", [False, True])
+@in_virtual_time
+async def test_long_pipeline_is_served_without_recursion(is_postponed: bool) -> None:
+    server, client, exchange = await open_exchange(ALONE + 400 * NOW)
+    if is_postponed:
+        server.dispatcher.message_scheduler.exhaust_slice()
+    exchange.respond(HttpResponse(200))
+    await settle()
+    assert take_statuses(client) == 401 * [200]

@@ -9,13 +9,16 @@ from queue import Queue
 import pytest
 from websockets.frames import CloseCode, Frame, Opcode
 
-from rusd.wire.http import HttpExchange, HttpRequest
+from rusd.wire.http import HttpExchange, HttpRequest, HttpResponse
 from rusd.wire.http1.connection import Http1Connection, Http1Exchange
 from rusd.wire.http1.websocket import WebSocket
 from rusd.wire.limits import ServerLimits
 from tests.support.heap import allocated_bytes
 from tests.support.members import wait_for
+from tests.support.node.virtual_time import in_virtual_time
 from tests.support.wire.harness import TIMEOUT_S, RunningServer, dial, http, serving
+from tests.support.wire.memory_socket import MemorySocket
+from tests.support.wire.virtual_server import VirtualServer, settle
 from tests.support.wire.websocket import WebSocketClient, encode_frame, handshake
 
 MAX_MESSAGE_BYTES = 100_000
@@ -76,6 +79,7 @@ def test_websocket_accepts_frames_sent_with_the_handshake(peer: Peer) -> None:
     request = handshake("/ws", {"Connection": "keep-alive, upgrade", "Upgrade": "WebSocket"})
     with closing(WebSocketClient(dial(peer.running.port), request + encode_frame(b"a"))) as client:
         assert client.headers["sec-websocket-accept"] == "s3pPLMBiTxaQ9kYGzzhZRbK+xOo="
+        assert client.headers.keys() == ["Upgrade", "Connection", "Sec-WebSocket-Accept", "Date"]
         assert peer.receive() == b"a"
 
 
@@ -86,6 +90,7 @@ def test_websocket_accepts_frames_sent_with_the_handshake(peer: Peer) -> None:
 def test_invalid_websocket_handshake_gets_400(peer: Peer, headers: dict[str, str]) -> None:
     with closing(WebSocketClient(dial(peer.running.port), handshake("/ws", headers))) as client:
         assert (client.status, client.headers["sec-websocket-version"]) == (400, "13")
+        assert peer.websocket.is_finished
 
 
 def test_declined_websocket_upgrade_continues_as_http(peer: Peer) -> None:
@@ -201,6 +206,7 @@ def test_websocket_responds_to_ping_during_an_endless_response(
     peer.running.run(peer.writable)
     client.send(b"", Opcode.PING)
     assert any(client.read_frame().opcode is Opcode.PONG for _ in range(100))
+    assert all(client.read_frame().opcode is Opcode.TEXT for _ in range(3))
 
 
 def test_slow_reader_that_pings_gets_the_end_of_the_response(
@@ -234,3 +240,70 @@ def test_websocket_keeps_no_buffer_after_a_large_message(
     before = allocated_bytes()
     echo(MAX_MESSAGE_BYTES)
     assert allocated_bytes() - before < MAX_MESSAGE_BYTES / 2
+
+
+async def open_in_memory(*, draining: bool = False) -> tuple[MemorySocket, WebSocket]:
+    """Returns both ends of a WebSocket whose handler has accepted it after a delay."""
+    requests: list[tuple[HttpRequest, HttpExchange]] = []
+    server = VirtualServer(lambda *request: requests.append(request))
+    client = await server.dial(handshake("/") + encode_frame(b"", Opcode.PING))
+    client.can_half_close = True
+    if draining:
+        server.send_goaway()
+    ((request, exchange),) = requests
+    assert isinstance(exchange, Http1Exchange)
+    websocket = WebSocket(exchange, server.dispatcher.message_scheduler)
+    websocket.accept(request, "chat")
+    head, _, client.written = client.written.partition(b"\r\n\r\n")
+    assert b"\r\nSec-WebSocket-Protocol: chat\r\n" in head
+    return client, websocket
+
+
+@in_virtual_time
+async def test_websocket_reads_on_once_its_messages_are_received_or_discarded() -> None:
+    client, websocket = await open_in_memory()
+    assert (client.take_written(), websocket.buffered_bytes) == (b"\x8a\x00", 0)
+    client.protocol.resume_writing()
+    assert (websocket.remote, websocket.secure, websocket.congested) == (
+        "192.0.2.1:99",
+        False,
+        False,
+    )
+    await client.deliver(encode_frame(b"a") + encode_frame(b"bc"))
+    await client.deliver(encode_frame(b"1", Opcode.PING) + encode_frame(b"def"))
+    received: list[bytes] = []
+    for expected in (([b"a"], 1 + 2, b""), ([b"a", b"bc"], 2 + 3, b"\x8a\x011")):
+        websocket.receive(received.append)
+        await settle()
+        assert (received, websocket.buffered_bytes, client.take_written()) == expected
+    await client.deliver(encode_frame(bytes(20_000)) + encode_frame(b"2", Opcode.PING))
+    assert not client.reading
+    websocket.receive(received.append)
+    websocket.discard_messages()
+    await settle()
+    assert (len(received), websocket.buffered_bytes, client.reading) == (2, 0, True)
+    assert client.written == b"\x8a\x012"
+
+
+@in_virtual_time
+async def test_finished_websocket_half_closes_and_discards_its_input() -> None:
+    client, websocket = await open_in_memory()
+    await client.deliver(encode_frame(b"a") + encode_frame(bytes(20_000)))
+    for _ in range(2):
+        websocket.respond(HttpResponse(404, b"no"))
+    await client.deliver(handshake("/"))
+    assert client.written == b"\x8a\x00" + b"\x81\x02no" + b"\x88\x02" + (1000).to_bytes(2)
+    assert (client.half_closed, client.reading, client.closed) == (True, True, False)
+    assert client.protocol.buffered_bytes == 0
+
+
+@in_virtual_time
+async def test_shutdown_waits_only_for_a_websocket_with_a_call() -> None:
+    client, _ = await open_in_memory(draining=True)
+    assert (client.take_written(), client.closed) == (b"\x88\x02" + (1001).to_bytes(2), True)
+    client, websocket = await open_in_memory()
+    websocket.listener = Peer()
+    client.protocol.drain()
+    assert not client.closed
+    websocket.end()
+    assert client.closed

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from rusd.wire.http2 import frames
 from rusd.wire.http2.frames import ErrorCode
+from tests.support.node.virtual_time import in_virtual_time
 from tests.support.wire.harness import RawClient, RunningServer, prefixed
 from tests.support.wire.http2.in_memory import (
     GRPC_HEADERS,
@@ -198,6 +199,7 @@ class HalfClosingTransport(FakeTransport):
         super().write(data)
 
 
+@in_virtual_time
 async def test_connection_writes_nothing_after_half_close() -> None:
     memory = InMemoryConnection()
     memory.calls.transport = pipe = HalfClosingTransport()
@@ -213,3 +215,6 @@ async def test_connection_writes_nothing_after_half_close() -> None:
     still_open[-1].send(b"event")
     memory.connection.flush()
     assert b"event" not in pipe.written
+    assert not pipe.closed
+    await asyncio.sleep(2)
+    assert pipe.closed, "the client has had time to close first"

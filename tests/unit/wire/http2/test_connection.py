@@ -194,6 +194,7 @@ CONNECTION_ERRORS = {
     "DATA on stream 0": (FRAME(0, 0, 0, b"x"), "PROTOCOL_ERROR"),
     "DATA on an idle stream": (FRAME(0, 0, 5, b"x"), "PROTOCOL_ERROR"),
     "DATA padded beyond its size": (FRAME(0, 8, 1, b"\5abc"), "PROTOCOL_ERROR"),
+    "DATA padded by its size": (FRAME(0, 8, 1, b"\4\0\0\0"), "PROTOCOL_ERROR"),
     "DATA padded without a pad length": (FRAME(0, 8, 1, b""), "FRAME_SIZE_ERROR"),
     "HEADERS on stream 0": (FRAME(1, 4, 0, b"\x82"), "PROTOCOL_ERROR"),
     "HEADERS on an even stream": (FRAME(1, 4, 2, b"\x82"), "PROTOCOL_ERROR"),
@@ -336,7 +337,7 @@ def test_oversized_message_is_rejected_from_its_prefix(client: RawClient) -> Non
     ("encoding", "body", "status"),
     [
         ("zstd", prefixed(b"x", 1), "12"),
-        ("identity", prefixed(b"x", 1), "13"),
+        ("identity", prefixed(gzip.compress(b"x"), 1), "13"),
         ("gzip", prefixed(b"no gzip", 1), "13"),
         ("gzip", prefixed(gzip.compress(b"x" * 100)[:-9], 1), "13"),
         ("gzip", prefixed(gzip.compress(b"x"), 2), "13"),
@@ -349,7 +350,9 @@ def test_bad_compression_fails_the_call(
 ) -> None:
     stream_id = client.open("/test.Test/Echo", ("grpc-encoding", encoding))
     client.data(stream_id, body)
-    assert client.read_response(stream_id).headers["grpc-status"] == status
+    fields = client.read_response(stream_id).headers
+    assert fields["grpc-status"] == status
+    assert fields.get("grpc-accept-encoding") == ("identity,gzip" if status == "12" else None)
     client.assert_echo_works()
 
 

@@ -25,6 +25,7 @@ def test_first_response_announces_a_reduced_header_table(method: str) -> None:
         for size_bytes, announced in ((4096, 4096), (1024, 0), (0, 0)):
             client.send(encode_settings({Setting.HEADER_TABLE_SIZE: size_bytes}))
             client.decoder.max_allowed_table_size = size_bytes
-            client.read_response(client.start_call(f"/test.Test/{method}", b""))
+            response = client.read_response(client.start_call(f"/test.Test/{method}", b""))
+            assert response.headers[":status"] == "200"
             assert client.decoder.header_table_size == announced
             client.assert_echo_works()

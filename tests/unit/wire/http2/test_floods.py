@@ -13,6 +13,7 @@ from rusd.tls.endpoint import setup_client_tls
 from rusd.wire.grpc import Code
 from rusd.wire.http2 import frames
 from rusd.wire.http2.frames import ErrorCode, Setting
+from rusd.wire.refusals import Limit
 from rusd.wire.server import ListenerProtocols, ServerLimits
 from tests.support.tls.certificates import CertificateDirectory
 from tests.support.wire.harness import RawClient, RunningServer, prefixed, serving
@@ -145,6 +146,8 @@ def test_oversized_header_list_gets_431_and_keeps_hpack_in_sync(
             flags = frames.END_HEADERS if start + 10_000 >= len(block) else 0
             client.send(frames.encode_frame(9, flags, stream_id, block[start : start + 10_000]))
         assert client.read_response(stream_id).headers[":status"] == "431"
+        client.call("/test.Test/Unknown", b"")
+        assert strict.server.refusals.counts[Limit.HEADER_SIZE] == 1
         client.assert_echo_works()
 
 

@@ -5,7 +5,7 @@ import tracemalloc
 
 import pytest
 from hpack import Decoder, Encoder, HPACKError
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from rusd.wire.http2.frames import ErrorCode, Http2ConnectionError
@@ -56,6 +56,10 @@ def test_decoder_agrees_with_hpack_library(
 
 @settings(deadline=None, max_examples=300)
 @given(st.lists(st.binary(max_size=40), max_size=5))
+@example([b"\x40\1a\1b\xbe", b"\x3f\x03\xbe", b"\x3f\x02\xbe"])  # tables of 34 and 33 bytes
+@example([b"\x21\x11\1a\x1f\x00\x80\x0f\x80\x00\0"])  # the edges of each prefix
+@example([b"\x3f\xe1\x1f\x01\1a", b"\xbe"])  # not indexed
+@example([b"\x01\x85\xff\xff\xff\xff\x1f"])  # EOS in a Huffman code
 def test_decoder_rejects_what_hpack_library_rejects(junk: list[bytes]) -> None:
     ours = decoder()
     theirs = Decoder()
@@ -79,6 +83,8 @@ def test_repeated_block_uses_cached_route() -> None:
     route = ours.decode(block)
     assert ours.route_cache[block] is route
     assert route.batch is BATCH
+    ours.decode(encoder.encode([*CALL, ("changes", "the table")]))
+    assert ours.route_cache == {}
 
 
 def test_call_with_unique_headers_decodes_and_validates_only_those() -> None:
@@ -207,3 +213,24 @@ def test_evicted_entry_is_removed_from_caches() -> None:
     with pytest.raises(Http2ConnectionError) as error:
         ours.decode(b"\x83\x86\xbf\xc0" + timeout)
     assert error.value.code == ErrorCode.COMPRESSION_ERROR
+
+
+def test_header_list_may_reach_the_limit_and_is_decoded_up_to_twice_that() -> None:
+    def block(list_bytes: int) -> bytes:
+        used = sum(32 + len(name + value) for name, value in [*CALL, ("x", "")])
+        return Encoder().encode([*CALL, ("x", "y" * (list_bytes - used))], huffman=False)
+
+    ours = decoder()
+    assert ours.decode(block(65_536)).batch is BATCH
+    for size in (65_537, 131_072):
+        assert b"431" in (ours.decode(block(size)).rejection or b"")
+    with pytest.raises(Http2ConnectionError, match="far over the limit"):
+        ours.decode(block(131_073))
+
+
+def test_header_cache_counts_decoded_sizes_and_refills_after_it_overflows() -> None:
+    call = Encoder().encode([(*field, True) for field in CALL])
+    ours = decoder()
+    for fields, cached in ((100, 1), (101, 2), (102, 1), (103, 2), (300, 0)):
+        ours.decode(call + b"\x90" * fields)  # each decodes to 60 bytes
+        assert len(ours.route_cache) == cached

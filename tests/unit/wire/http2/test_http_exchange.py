@@ -8,7 +8,9 @@ from rusd.wire.http import HttpExchange, HttpRequest, HttpResponse
 from rusd.wire.http2 import frames
 from rusd.wire.http2.frames import ErrorCode
 from rusd.wire.server import ListenerProtocols, ServerLimits
+from tests.support.node.virtual_time import in_virtual_time
 from tests.support.wire.harness import Frame, RawClient, RunningServer, serving
+from tests.support.wire.http2.scripted_client import ScriptedClient, call
 
 JSON = ("content-type", "application/json")
 WINDOW = 65_535
@@ -171,3 +173,49 @@ def test_plaintext_http2_serves_only_grpc(handler: RecordingHandler) -> None:
         )
         assert frame.flags & 1
         assert status(client, stream) == "415"
+
+
+@pytest.mark.usefixtures("virtual_clock")
+@pytest.mark.parametrize(
+    ("response", "fields"),
+    [
+        (HttpResponse(404, b"", "a/b"), {"content-length": "0", "content-type": "a/b"}),
+        (HttpResponse(304, b"", "", [("ETag", "1")]), {"etag": "1"}),
+    ],
+)
+@in_virtual_time
+async def test_http2_exchange_passes_all_headers(
+    response: HttpResponse, fields: dict[str, str]
+) -> None:
+    seen: list[tuple[HttpRequest, HttpExchange]] = []
+    client = ScriptedClient(handler=lambda *both: seen.append(both), max_http1_body_bytes=5)
+    await client.send(call(1, "x", b"", JSON), call(3, "x", b"!", JSON))
+    assert client.fields == {":status": "413", "content-length": "0"}
+    ((request, exchange),) = seen
+    sent = dict([JSON, ("te", "trailers"), ("host", "somewhere")])
+    assert request == HttpRequest("POST", "/test.Test/x", "", sent, bytes(5))
+    assert (exchange.remote, exchange.secure, exchange.is_finished) == ("192.0.2.1:99", True, False)
+    exchange.respond(response)
+    assert await client.read() == [f"HEADERS 1 {response.status}", "DATA 1 0 end"]
+    del client.fields["date"], client.fields[":status"]
+    assert (client.fields, +client.server.counts().started) == (fields, {})
+
+
+@pytest.mark.usefixtures("virtual_clock")
+@pytest.mark.parametrize("method", ["GET", "HEAD"])
+@in_virtual_time
+async def test_streamed_response_pauses_and_is_reset_if_it_fails(
+    handler: RecordingHandler, method: str
+) -> None:
+    client = ScriptedClient(handler=handler.handle, stream_high_water=500)
+    fields = [(":method", method), (":path", "/parts"), ("grpc-timeout", "1S")]
+    await client.send(call(1, "", b"", *fields))
+    (exchange,) = handler.open
+    exchange.begin(200, [])
+    exchange.write(bytes(1000))
+    has_body = method == "GET"
+    assert exchange.congested == has_body
+    assert await client.read() == ["HEADERS 1 200"] + ["DATA 1 1000"] * has_body
+    assert await client.read(after_s=2) == ["RST_STREAM 1 INTERNAL_ERROR"]
+    exchange.write(b"too late")
+    assert (await client.read(), handler.events) == ([], ["writable"] * has_body + ["closed"])

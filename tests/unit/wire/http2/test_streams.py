@@ -8,7 +8,7 @@ import pytest
 from rusd.wire.grpc import Code, Status
 from rusd.wire.http2 import frames
 from rusd.wire.http2.frames import ErrorCode
-from rusd.wire.http2.streams import NO_DEADLINE
+from rusd.wire.http2.streams import NO_DEADLINE, StreamTable
 from rusd.wire.server import ServerLimits
 from tests.support.members import wait_for
 from tests.support.wire.harness import TIMEOUT_S, RawClient, RunningServer, prefixed, serving
@@ -208,3 +208,11 @@ async def test_streams_of_lost_connection_are_closed_in_batches() -> None:
         await asyncio.sleep(0)
     assert memory.service.events.qsize() == 2000, "each was opened and closed"
     assert left[0] == 950, "only the first batch is closed immediately"
+
+
+@pytest.mark.parametrize(("max_open", "kept"), [(1, 16_384), (17_000, 17_000)])
+def test_only_the_latest_reset_streams_are_remembered(max_open: int, kept: int) -> None:
+    streams = StreamTable(ServerLimits(max_open_streams=max_open))
+    for stream_id in range(1, 2 * kept + 2, 2):
+        streams.record_reset(stream_id)
+    assert (streams.was_reset(1), streams.was_reset(3)) == (False, True)
