@@ -94,7 +94,7 @@ async def enqueue_waiter(client: LocalClient, name: bytes, lease: int, value: by
     existing_kv = None if response.succeeded else response.responses[0].response_range.kvs[0]
     revision = existing_kv.create_revision if existing_kv is not None else response.header.revision
     owner = response.responses[1].response_range.kvs
-    first = not owner or owner[0].create_revision == revision
+    first = owner[0].create_revision == revision
     return LockWaiter(prefix, key, lease, revision, response.header, existing_kv, first)
 
 

@@ -76,6 +76,7 @@ class _HealthWatchStream:
         try:
             service = HealthCheckRequest.FromString(data).service
         except DecodeError:
+            self.closed()
             self._stream.finish(errors.MALFORMED_REQUEST)
             return
         self._is_known_service = not service
@@ -91,7 +92,6 @@ class _HealthWatchStream:
             self._stream.send(_encode_response(self._health.status))
 
     def stop(self) -> None:
-        self.closed()
         self._stream.finish(errors.STOPPED)
 
     def half_closed(self) -> None:

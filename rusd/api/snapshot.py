@@ -116,6 +116,7 @@ class SnapshotStream:
         try:
             SnapshotRequest.FromString(data)
         except DecodeError:
+            self.closed()
             self._stream.finish(errors.MALFORMED_REQUEST)
             return
         if self._task is None:

@@ -338,10 +338,6 @@ class WatchStream:
 
     def multicast(self, watchers: list[Watcher], chunk: EventChunk, /) -> None:
         """Sends the same events to several watchers."""
-        if len(chunk.events) > self._service.max_response_bytes:
-            for watcher in watchers:
-                self.deliver(watcher, chunk)
-            return
         header = self._headers.encode(chunk.revision)
         starts = [header + _watch_id_field(watcher) for watcher in watchers]
         self._stream.send_with_common_suffix(starts, chunk.events)

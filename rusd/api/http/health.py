@@ -11,6 +11,7 @@ from rusd.api import errors
 from rusd.api.http.encode import error_body
 from rusd.api.http.router import get_only
 from rusd.maintenance.service_probe import ServiceProbe
+from rusd.mvcc.store.errors import BackendError
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.node.error_reporter import CorruptionReporter
 from rusd.node.errors import ReadTimeoutError
@@ -184,9 +185,14 @@ class HealthChecks:
     def _check_serializable_read(self, done: CheckCallback) -> None:
         keyspace = self._keyspace
         first = next(keyspace.live_keys(b"", None), None)
-        if first is not None:
-            keyspace.get(first)
-        done("")
+        try:
+            if first is not None:
+                keyspace.get(first)
+        except BackendError as error:
+            keyspace.report_read_error(error)
+            done(errors.backend_status(error).message)
+        else:
+            done("")
 
     def _check_linearizable_read(self, done: CheckCallback) -> None:
         def on_read(error: Exception | None) -> None:

@@ -37,7 +37,9 @@ ELECTION_TIMEOUT_S: Final = 0.05
 class InterceptorHarness:
     """Stub methods behind a member's admission interceptor."""
 
-    def __init__(self, member: RunningMember) -> None:
+    def __init__(
+        self, member: RunningMember, election_timeout_s: float = ELECTION_TIMEOUT_S
+    ) -> None:
         self.opened_handlers: list[RecordingStreamHandler] = []
         paths = (PUT, RANGE, STATUS, DEFRAGMENT, AUTHENTICATE, UNLISTED_METHOD)
         self.dispatcher = BatchDispatcher(
@@ -60,7 +62,7 @@ class InterceptorHarness:
             self.authenticator,
             member.consensus.availability,
             self.dispatcher,
-            ELECTION_TIMEOUT_S,
+            election_timeout_s,
         )
         streams = self.interceptor.intercept_streams(
             [StreamMethod(path, self._open) for path in (WATCH, SNAPSHOT, HEALTH_WATCH)]

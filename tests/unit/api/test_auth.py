@@ -1,6 +1,7 @@
 """The Auth service. Codes and messages are etcd's, as observed with etcdctl 3.5.30."""
 
 import asyncio
+import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -11,7 +12,8 @@ import pytest
 
 from rusd.api import errors
 from rusd.auth.errors import VerifyOnlyError
-from rusd.auth.simple_tokens import NoTokens, SimpleTokens
+from rusd.auth.password_hasher import LoginSource
+from rusd.auth.simple_tokens import NoTokens, SimpleTokens, login_revision
 from rusd.auth.store import AuthIdentity
 from rusd.node.proposer import ProposalLimits
 from rusd.pb.auth_pb2 import Permission, UserAddOptions
@@ -29,7 +31,7 @@ from rusd.pb.rpc_pb2 import (
 from rusd.runtime.log import Logger
 from rusd.wire.grpc import Code, Status
 from rusd.wire.service import UnaryMethod
-from tests.support.inprocess_cluster import inprocess_cluster
+from tests.support.inprocess_cluster import BlockableDisk, InProcessCluster, inprocess_cluster
 from tests.support.inprocess_member import RunningMember, running, unary_call, until
 from tests.support.users import IdentifiedClient, accepts_token
 from tests.unit.auth.test_password_hasher import suspended_worker
@@ -175,6 +177,9 @@ async def test_failed_logins_return_etcd_errors_and_are_logged(tmp_path: Path) -
     log = (tmp_path / "log").read_text()
     assert log.count("invalid authentication was requested") == 6
     assert "toor" not in log
+    assert (
+        re.findall(r'"user": ?"(.*?)"', log)[-6:] == ["root"] * 2 + ["(unknown)"] * 2 + ["np"] * 2
+    )
 
 
 @pytest.mark.parametrize("signs", [False, True])
@@ -223,6 +228,7 @@ async def test_setting_same_password_keeps_tokens_valid(tmp_path: Path) -> None:
     async with auth_service(tmp_path) as service:
         await service.call_all_ok(*CREATE_ROOT, *CREATE_ALICE, ENABLE)
         token = (await service.log_in("alice", "secret")).token
+        assert login_revision(token) == 0, "only a standby's tokens have one"
         invalid: list[str] = []
         service.store.on_user_invalidated.append(invalid.append)
         again = AuthUserChangePasswordRequest(name="alice", password="secret")
@@ -270,3 +276,65 @@ async def test_signed_token_login_writes_no_log_entry(tmp_path: Path) -> None:
         service.authority.activate_tokens(NoTokens())
         assert await service.log_in("alice", "secret") == errors.AUTH_FAILED
         assert service.member.raw_node.last_index == before
+
+
+@pytest.mark.medium
+async def test_lagging_member_sees_acknowledged_users(cluster: InProcessCluster) -> None:
+    leader, follower, _ = map(AuthHarness, cluster)
+    await leader.call_all_ok(*CREATE_ROOT, ENABLE)
+    await cluster.wait_until_synced()
+    cluster[2].stall_apply()
+    promotion = AuthUserGrantRoleRequest(user="alice", role="root")
+    await leader.call_all_ok(*CREATE_ALICE, promotion, user="root")
+    alice = IdentifiedClient(leader.store.identity("alice"))
+    calls = asyncio.gather(
+        follower.log_in("alice", "secret"),
+        cluster[2].request(AuthUserAddRequest(name="bob", password="x"), alice),
+    )
+    await cluster[3].read()
+    cluster[2].resume_apply()
+    assert not any(isinstance(response, Status) for response in await calls)
+
+
+@pytest.mark.medium
+async def test_login_reports_shutdown_as_retryable_and_a_bug_as_internal(tmp_path: Path) -> None:
+    class BrokenTokens(NoTokens):
+        def sign(self, _identity: AuthIdentity) -> str:
+            raise ZeroDivisionError
+
+    bugs: list[object] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: bugs.append(context))
+    async with auth_service(tmp_path) as service:
+        await service.call_all_ok(*CREATE_ROOT, ENABLE)
+        service.authority.activate_tokens(BrokenTokens())
+        assert await service.log_in("root", "root") == errors.INTERNAL
+        await until(lambda: bugs, "the bug is reported")
+        service = AuthHarness(service.member)  # with simple tokens again
+        disk = BlockableDisk(service.member.wal)
+        disk.block()
+        login = asyncio.create_task(service.log_in("root", "root"))
+        await until(disk.waiting.is_set, "the login is being written")
+        service.member.proposer.fail_all()
+        disk.unblock()
+        stopped = Status(Code.UNAVAILABLE, "login failed: etcdserver: server stopped")
+        assert await login == stopped
+
+
+@pytest.mark.medium
+async def test_logins_of_unknown_users_share_one_queue_per_address(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sources: list[LoginSource] = []
+
+    async def verify(_password: str, _hashed: bytes | None, source: LoginSource) -> bool:
+        sources.append(source)
+        return False
+
+    async with auth_service(tmp_path) as service:
+        await service.call_all_ok(*CREATE_ROOT, ENABLE)
+        monkeypatch.setattr(service.passwords, "verify", verify)
+        for name in "root", "guessed":
+            client = IdentifiedClient(None)
+            client.remote = "10.0.0.1:4711"
+            await service.member.request(AuthenticateRequest(name=name), client)
+        assert sources == [("10.0.0.1", "root"), ("10.0.0.1", "")]

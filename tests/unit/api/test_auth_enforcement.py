@@ -190,6 +190,9 @@ async def test_range_is_authorized_when_it_is_served(tmp_path: Path) -> None:
         caller = UserConnection(None, None, b"token")
         harness.kv.range([caller.call(request.SerializeToString())])
         assert await caller.wait_response() == errors.AUTH_OLD_REVISION
+        stream = UserStream(None, b"token")
+        for _ in range(2):  # the stream must not remember the user of an outdated token
+            assert harness.watch(stream, key=b"p").canceled
         assert await harness.call(harness.kv.range, "both", request) == errors.PERMISSION_DENIED
 
 
@@ -235,6 +238,10 @@ async def test_revoking_permission_cancels_only_affected_watchers(tmp_path: Path
         assert not both.final_statuses
         await harness.users.grant("both", READ_WRITE, b"a")
         assert not harness.watch(both, key=b"a", watch_id=6).canceled, "the id is free"
+        await harness.users.grant("both", READ, b"a", b"\0")
+        assert not harness.watch(both, key=b"a", range_end=b"\0", watch_id=7).canceled
+        await harness.users.revoke("both", b"a", b"\0")
+        assert [each.watch_id for each in both.responses()] == [7], "its first key is not enough"
 
 
 async def test_watcher_gets_no_events_after_permission_is_revoked(tmp_path: Path) -> None:
@@ -290,6 +297,8 @@ async def test_enabling_auth_ends_anonymous_streams(
         harness.leases.open_keep_alive(idle.stream)
         assert harness.keep_alive(busy, LEASE_OF_Z) == [1000]
         assert harness.keep_alive(known, LEASE_OF_Z) == [1000]
+        await harness.users.add("new")
+        assert not any(each.final_statuses for each in (anonymous, idle, busy))
         await harness.users.enable()
         # These clients may have a password that they had no reason to use before.
         assert (
@@ -302,7 +311,10 @@ async def test_enabling_auth_ends_anonymous_streams(
         assert [each.canceled for each in user.responses()] == [True]
         assert not user.final_statuses
         assert not known.final_statuses
+        harness.member.clock.now += 1
         assert harness.keep_alive(known, LEASE_OF_Z) == [errors.PERMISSION_DENIED]
+        lessor = harness.member.lessor
+        assert lessor.seconds_left(lessor.get(LEASE_OF_Z)) == 999, "it was not renewed"
 
 
 async def test_streams_survive_token_expiry_but_password_change_ends_watch(
@@ -334,6 +346,8 @@ async def test_streams_survive_token_expiry_but_password_change_ends_watch(
         assert harness.watch(UserStream(None, token), key=b"a").canceled, "it has expired"
         assert not harness.watch(client, key=b"a").canceled
         assert harness.keep_alive(alive, LEASE_OF_A) == [1000]
+        await harness.users.delete("reader")
+        assert not client.final_statuses, "only another user's tokens are revoked"
         request = AuthUserChangePasswordRequest(name="both", hashedPassword="another")
         assert isinstance(
             await harness.users.request("root", RequestKind.USER_CHANGE_PASSWORD, request), bytes

@@ -17,6 +17,7 @@ from rusd.pb.rpc_pb2 import PutRequest
 from rusd.statemachine.entry import RequestKind
 from rusd.wire.grpc import Status
 from rusd.wire.service import RequestHeaders, UnaryCall
+from tests.support.api.fakes import RecordedStream
 from tests.support.api.interceptor_harness import (
     AUTHENTICATE,
     DEFRAGMENT,
@@ -266,3 +267,63 @@ async def test_token_of_no_committed_entry_is_invalid(tmp_path: Path) -> None:
         calls = harness.start(PUT, b"", token, {b"token": b"letters.99999999"})
         for tag in range(2):
             assert await calls.wait_response(tag) == errors.INVALID_AUTH_TOKEN
+
+
+async def test_only_anonymous_requests_are_limited_to_4_kib(tmp_path: Path) -> None:
+    """The audit log sees exactly the requests within that limit."""
+    async with authenticating_member(tmp_path) as harness:
+        authenticator = harness.authenticator
+        denied: list[object] = []
+        authenticator.on_stream_denied.append(lambda *arguments: denied.append(arguments[2]))
+        for size, user, response in (
+            (4096, "", SERVED),
+            (4097, "", errors.USER_EMPTY),
+            (4097, "both", b"both"),
+        ):
+            request = PutRequest(key=bytes(size - 3))
+            message = request.SerializeToString()
+            assert await harness.call(PUT, message, {}, name=user) == [response]
+            stream = RecordedStream(common_name=user)
+            observed = authenticator.observable(stream.connection, stream.head, message)
+            authenticator.report_denial(RecordedStream().stream, AuthError(), request, user)
+            expected = (b"", None) if response == errors.USER_EMPTY else (message, request)
+            assert (observed, denied.pop()) == expected
+
+        client = ResponseRecorder()
+        head = RequestHeaders(b"", {})
+        calls: list[UnaryCall] = [(client, size, head, bytes(size)) for size in (1, 4097)]
+        assert [call[1] for call in authenticator.authenticate_calls(PUT, calls)] == [1]
+        await harness.users.disable()
+        assert authenticator.observable(client, head, message) == message
+        assert authenticator.user_of(stream.connection, head) == ""
+
+
+@pytest.mark.medium
+async def test_invalid_token_takes_precedence_over_an_invalid_range(tmp_path: Path) -> None:
+    async def read(metadata: dict[bytes, bytes]) -> bytes | Status:
+        client = ResponseRecorder()
+        harness.member.services.kv.range([(client, 1, RequestHeaders(b"", metadata), b"")])
+        return await client.wait_response()
+
+    async with authenticating_member(tmp_path) as harness:
+        assert await read({b"token": b"no"}) == errors.INVALID_AUTH_TOKEN
+        assert await read({b"token": harness.log_in("both")}) == await read({}) == errors.EMPTY_KEY
+        await harness.users.disable()
+        assert await read({b"token": b"no"}) == errors.EMPTY_KEY
+
+
+@pytest.mark.medium
+async def test_admitted_call_can_be_identified_again(tmp_path: Path) -> None:
+    async with authenticating_member(tmp_path) as harness:
+        client = ResponseRecorder()
+        client.common_name = "reader"
+        for metadata, user in ({}, "reader"), ({b"token": harness.log_in("both")}, "both"):
+            call = client, 1, RequestHeaders(b"", metadata), b""
+            ((caller, _, _, _),) = harness.authenticator.authenticate_calls(PUT, [call])
+            await harness.users.grant(user, READ, b"x")
+            assert caller.identify is not None
+            assert caller.identify() == harness.users.identity(user) != caller.identity
+            identify = caller.identify
+        await harness.users.delete("both")
+        with pytest.raises(AuthError):
+            identify()

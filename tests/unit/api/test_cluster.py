@@ -23,6 +23,7 @@ from rusd.pb.rpc_pb2 import (
     MemberRemoveRequest,
     MemberUpdateRequest,
 )
+from rusd.statemachine.ids import LearnerOrigin
 from rusd.statemachine.membership import (
     MemberExistsError,
     MemberNotFoundError,
@@ -49,6 +50,7 @@ async def test_membership_change_returns_updated_member_list(tmp_path: Path) -> 
             await call(MemberAddRequest(peerURLs=["http://127.0.0.1:1"], isLearner=True))
         ).member
         assert (added.isLearner, list(added.peerURLs)) == (True, ["http://127.0.0.1:1"])
+        assert member.membership.learner_origin(added) != LearnerOrigin.JOINS
         moved = await call(MemberUpdateRequest(ID=added.ID, peerURLs=["http://127.0.0.1:2"]))
         assert ["http://127.0.0.1:2"] in [each.peerURLs for each in moved.members]
         assert len((await call(MemberListRequest())).members) == 2

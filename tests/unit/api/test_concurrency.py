@@ -13,9 +13,18 @@ from google.protobuf.message import Message
 
 from rusd.api import errors, lock
 from rusd.api.local_client import LocalCallError, LocalClient
-from rusd.pb.election_pb2 import LeaderRequest, LeaderResponse
+from rusd.pb.election_pb2 import CampaignRequest, LeaderRequest, LeaderResponse
 from rusd.pb.lock_pb2 import LockRequest
-from rusd.pb.rpc_pb2 import CompactionRequest, LeaseGrantRequest, PutRequest, WatchCreateRequest
+from rusd.pb.quota_pb2 import PrefixQuota
+from rusd.pb.rpc_pb2 import (
+    CompactionRequest,
+    DeleteRangeRequest,
+    LeaseGrantRequest,
+    PutRequest,
+    RangeRequest,
+    WatchCreateRequest,
+)
+from rusd.statemachine.entry import RequestKind
 from rusd.wire.grpc import Code, Status
 from rusd.wire.inprocess import InProcessStream
 from rusd.wire.service import RequestHeaders
@@ -103,6 +112,9 @@ async def test_lock_call_requires_exactly_one_message(tmp_path: Path) -> None:
             (status,) = client.final_statuses
             assert status is not None
             assert (status.code, client.responses) == (Code.INTERNAL, [])
+        for _ in range(2):
+            await harness.member.request(PutRequest(key=b"later"))
+        assert b"l/5" not in harness.keys
 
 
 async def test_lock_waiter_fails_on_watch_failure_or_shutdown(tmp_path: Path) -> None:
@@ -153,6 +165,8 @@ async def test_election_observer_misses_no_proclamation(tmp_path: Path) -> None:
         for value in values[2:]:
             await harness.member.request(PutRequest(key=b"e/1", value=value))
         assert len(client.responses) == 2
+        (watch,) = harness.member.services.watch.streams
+        assert watch.congested, "the observer's queue is bounded"
         client.congested = False
         stream.notify_writable()
         await until(lambda: len(client.responses) == 200, "all of them")
@@ -171,3 +185,47 @@ async def test_local_watch_ends_on_compaction_and_raises_on_rejection(
         assert [each async for each in client.watch_events(compacted)] == []
         with pytest.raises(LocalCallError, match="watcher range is empty"):
             await anext(client.watch_events(WatchCreateRequest(key=b"b", range_end=b"a")))
+        assert not harness.member.services.watch.streams
+
+
+@pytest.mark.medium
+async def test_repeated_campaign_updates_its_value_or_resigns(tmp_path: Path) -> None:
+    async with lock_service(tmp_path) as harness:
+        await harness.member.request(PrefixQuota(max_bytes=10))
+        for value, stored in (
+            (b"a", [(b"a", 1)]),
+            (b"a", [(b"a", 1)]),
+            (b"b", [(b"b", 2)]),
+            (b"exceeds the quota", []),
+        ):
+            request = CampaignRequest(name=b"e", lease=5, value=value)
+            client, _ = harness.call("/v3electionpb.Election/Campaign", request)
+            await until(lambda client=client: client.final_statuses, "the end")
+            assert (client.final_statuses == [None]) == bool(stored)
+            found = await harness.member.request(RangeRequest(key=b"e/5"))
+            assert [(kv.value, kv.version) for kv in found.kvs] == stored
+
+
+async def test_lock_waiter_fails_if_its_key_is_recreated(tmp_path: Path) -> None:
+    async with lock_service(tmp_path) as harness:
+        waiting = await harness.start_waiter()
+        harness.member.submit(
+            RequestKind.DELETE_RANGE, DeleteRangeRequest(key=b"l", range_end=b"m")
+        )
+        harness.member.submit(RequestKind.PUT, PutRequest(key=b"l/6"))
+        await until(lambda: waiting.final_statuses, "the end")
+        assert waiting.final_statuses == [Status(Code.UNKNOWN, "mutex: session is expired")]
+
+
+async def test_election_observer_continues_after_a_compaction(tmp_path: Path) -> None:
+    async with lock_service(tmp_path) as harness:
+        member = harness.member
+        client, _ = harness.call("/v3electionpb.Election/Observe", LeaderRequest(name=b"e"))
+        await until(lambda: len(member.storage.watchers), "it waits for a leader")
+        (watch,) = member.services.watch.streams
+        (watcher,) = watch.watchers
+        member.storage.watchers.remove(watcher)
+        await member.request(PutRequest(key=b"e/1"))
+        watch.on_compacted(watcher, 3)  # as the hub does to a slow watcher
+        await until(lambda: client.responses or client.final_statuses, "a response")
+        assert [LeaderResponse.FromString(each).kv.key for each in client.responses] == [b"e/1"]

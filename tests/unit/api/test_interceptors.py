@@ -1,13 +1,17 @@
 """Admission control on a member that has no leader or is a learner."""
 
 import asyncio
+from pathlib import Path
 
 import pytest
 
 from rusd.api import errors
 from rusd.pb.rpc_pb2 import PutRequest, RangeRequest
+from rusd.wire.service import ServerStream, StreamHandler, StreamMethod
+from tests.support.api.fakes import RecordingStreamHandler
 from tests.support.api.interceptor_harness import (
     ELECTION_TIMEOUT_S,
+    HEALTH_WATCH,
     NO_METADATA,
     PUT,
     RANGE,
@@ -18,7 +22,8 @@ from tests.support.api.interceptor_harness import (
     InterceptorHarness,
 )
 from tests.support.inprocess_cluster import InProcessCluster
-from tests.support.inprocess_member import until
+from tests.support.inprocess_member import running, until
+from tests.support.users import AuthUsers
 
 REQUIRE_LEADER = {b"hasleader": b"true"}
 REQUIRE_LEADER_FALSE = {b"hasleader": b"false"}
@@ -88,8 +93,7 @@ async def test_require_leader_streams_end_after_three_election_timeouts(
 
 
 async def test_require_leader_streams_survive_a_quick_election(cluster: InProcessCluster) -> None:
-    harness = InterceptorHarness(cluster[1])
-    harness.interceptor._no_leader_timeout_s = 60
+    harness = InterceptorHarness(cluster[1], election_timeout_s=60)
     client, _ = harness.open(WATCH, REQUIRE_LEADER)
     for _ in range(2):  # each leaderless period has its own timeout
         await cluster.depose(1)
@@ -107,8 +111,7 @@ async def test_require_leader_streams_survive_a_quick_election(cluster: InProces
 async def test_stream_opened_during_election_waits_for_new_leader(
     cluster: InProcessCluster,
 ) -> None:
-    harness = InterceptorHarness(cluster[1])
-    harness.interceptor._no_leader_timeout_s = harness.interceptor._leader_grace_period_s = 60
+    harness = InterceptorHarness(cluster[1], election_timeout_s=60)
     await cluster.depose(1)
     (waits, handler), (gone, left), (greedy, floods) = (
         harness.open(WATCH, REQUIRE_LEADER) for _ in range(3)
@@ -149,8 +152,7 @@ async def test_streams_wait_for_first_leader_after_startup(cluster: InProcessClu
 
 
 async def test_shutdown_ends_streams_waiting_for_leader(cluster: InProcessCluster) -> None:
-    harness = InterceptorHarness(cluster[1])
-    harness.interceptor._no_leader_timeout_s = harness.interceptor._leader_grace_period_s = 60
+    harness = InterceptorHarness(cluster[1], election_timeout_s=60)
     await cluster.depose(1)
     waits, _handler = harness.open(WATCH, REQUIRE_LEADER)
     harness.interceptor.stop()
@@ -175,6 +177,7 @@ async def test_learner_serves_only_serializable_reads_status_and_snapshot(
             "the service reports the parse error"
         )
         assert await harness.call(STATUS, b"", NO_METADATA) == [SERVED]
+        assert await harness.call(STATUS, b"", REQUIRE_LEADER) == [SERVED]
         watch, _ = harness.open(WATCH, NO_METADATA)
         snapshot, _ = harness.open(SNAPSHOT, NO_METADATA)
         assert (watch.final_statuses, snapshot.final_statuses) == (no, [])
@@ -199,3 +202,74 @@ async def test_learner_without_leader_rejects_require_leader_calls(
         assert await harness.call(RANGE, serializable, metadata) == [expected]
     finally:
         row.isLearner = False
+
+
+async def test_all_waiting_streams_are_released_after_an_election(
+    cluster: InProcessCluster,
+) -> None:
+    def broken(_stream: ServerStream) -> StreamHandler:
+        raise ZeroDivisionError
+
+    bugs: list[object] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: bugs.append(context))
+    harness = InterceptorHarness(await cluster.depose(1), election_timeout_s=60)
+    (method,) = harness.interceptor.intercept_streams([StreamMethod(SNAPSHOT, broken)])
+    assert isinstance(method, StreamMethod)
+    harness.streams[SNAPSHOT] = method
+    failing, _kept = harness.open(SNAPSHOT, REQUIRE_LEADER)
+    (expired, _expired), (_, handler), _other = (
+        harness.open(WATCH, REQUIRE_LEADER) for _ in range(3)
+    )
+    expired.finish(errors.TIMEOUT)
+    handler.writable()
+    harness.open(WATCH, NO_METADATA)
+    assert len(harness.opened_handlers) == 1, "it needs no leader"
+    cluster.heal()
+    await cluster.elect(2)
+    await until(lambda: bugs and len(harness.opened_handlers) >= 3, "all are released")
+    await asyncio.sleep(0)  # the expired one may be the last
+    assert [each.events for each in harness.opened_handlers] == [[], [], []]
+    assert failing.final_statuses == [errors.INTERNAL]
+
+
+@pytest.mark.medium
+async def test_member_that_requires_auth_serves_only_its_health_until_then(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        harness = InterceptorHarness(member)
+        harness.interceptor.require_auth(required=True)
+        assert await harness.call(PUT, put(), NO_METADATA) == [errors.AUTH_NOT_READY]
+        assert not harness.open(HEALTH_WATCH, NO_METADATA)[0].final_statuses
+        await AuthUsers(member).set_up()
+        assert await harness.call(PUT, put(), NO_METADATA) == [SERVED]
+        harness.open(HEALTH_WATCH, {b"token": b"invalid"})
+        assert len(harness.opened_handlers) == 2
+
+
+@pytest.mark.parametrize("has_bug", [False, True])
+@pytest.mark.medium
+async def test_waiting_stream_buffers_16_kib_and_replays_until_it_ends(
+    cluster: InProcessCluster, has_bug: bool
+) -> None:
+    class Failing(RecordingStreamHandler):
+        def message(self, data: bytes) -> None:
+            super().message(data)
+            if has_bug:
+                raise ZeroDivisionError
+            client.finish(errors.INTERNAL)
+
+    asyncio.get_running_loop().set_exception_handler(lambda *_: None)
+    service = Failing()
+    harness = InterceptorHarness(await cluster.depose(1), election_timeout_s=60)
+    (method,) = harness.interceptor.intercept_streams([StreamMethod(WATCH, lambda _: service)])
+    assert isinstance(method, StreamMethod)
+    harness.streams[WATCH] = method
+    for excess_bytes in 1, 0:
+        client, handler = harness.open(WATCH, REQUIRE_LEADER)
+        handler.message(b"")
+        handler.message(bytes((16 << 10) - 10 + excess_bytes))  # each has a prefix of 5 bytes
+        handler.half_closed()
+        assert client.final_statuses == [errors.NO_LEADER] * excess_bytes
+    cluster.heal()
+    await cluster.elect(2)
+    await until(lambda: client.final_statuses, "it ends")
+    assert service.events == ([b"", "closed"] if has_bug else [b""])

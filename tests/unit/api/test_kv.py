@@ -287,3 +287,31 @@ async def test_range_that_exceeds_the_memory_is_rejected(tmp_path: Path) -> None
         )
         assert len(page.kvs) == 2
         assert whole == errors.RESPONSE_TOO_LARGE
+
+
+async def test_every_write_may_have_exactly_max_request_bytes(tmp_path: Path) -> None:
+    shapes: list[Callable[[bytes], Any]] = [
+        lambda key: PutRequest(key=key),
+        lambda key: DeleteRangeRequest(key=key),
+        lambda key: TxnRequest(success=[{"request_put": {"key": key, "prev_kv": True}}]),
+        lambda value: TxnRequest(
+            compare=[{"key": b"k", "target": "MOD", "mod_revision": 0}],
+            success=[{"request_put": {"key": b"k", "value": value}}],
+        ),
+    ]
+    async with running(tmp_path, *LIMIT_FLAGS) as member:
+        for shape in shapes:
+            size = MAX_REQUEST_BYTES - (shape(bytes(1000)).ByteSize() - 1000)
+            assert not isinstance(await member.request(shape(bytes(size))), Status)
+            assert await member.request(shape(bytes(size + 1))) == errors.REQUEST_TOO_LARGE
+        flood = TxnRequest(success=[RequestOp()] * 3000)
+        assert await member.request(flood) == errors.TXN_TOO_COMPLEX
+
+
+async def test_range_stream_reads_at_the_requested_revision(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        await member.request(PutRequest(key=b"a"))
+        for revision, count in (1, 0), (2, 1):
+            client, _ = open_stream(member, RangeRequest(key=b"a", revision=revision))
+            (message,) = await client.messages(1)
+            assert RangeStreamResponse.FromString(message).range_response.count == count

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from rusd.api import errors
 from rusd.api.lease import KeepAliveStream, _encode_keep_alive_response
 from rusd.node.proposer import ProposalLimits
+from rusd.node.write_backlog import estimate_cost_s
 from rusd.pb.rpc_pb2 import (
     LeaseGrantRequest,
     LeaseKeepAliveRequest,
@@ -30,6 +31,7 @@ from tests.support.inprocess_member import (
     running,
     until,
 )
+from tests.support.users import AuthUsers, IdentifiedClient
 
 
 def open_keep_alive(member: RunningMember) -> tuple[RecordedStream, KeepAliveStream]:
@@ -97,11 +99,13 @@ async def test_renewals_of_checkpointed_leases_share_one_request(tmp_path: Path)
                 handler.message(keep_alive_request(lease))
             await until(disk.waiting.is_set, "the log is blocked")
             await asyncio.sleep(0)
+        handler.half_closed()
         backlog = (member.proposer.in_flight, member.proposer.queued, len(stream.sent))
         disk.unblock()
         assert backlog == ((1, 1), (0, 0), 0)
         responses = map(parse_keep_alive_response, await stream.messages(300))
         assert sorted(responses) == sorted([(lease, 100) for lease in leases] * 3)
+        assert (stream.final_statuses, member.services.lease.streams) == ([None], set())
 
 
 async def test_congested_keep_alive_stream_responds_to_every_renewal(tmp_path: Path) -> None:
@@ -186,3 +190,56 @@ async def test_follower_forwards_renewals_to_leader(cluster: InProcessCluster) -
     assert sorted((each.ID, each.TTL) for each in responses) == [(1, 100), (1, 100), (999, 0)]
     assert stream.final_statuses == [None]
     assert cluster[1].lessor.seconds_left(cluster[1].lessor.get(1)) == 100
+
+
+async def test_shutdown_ends_only_open_keep_alive_streams(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        stream, _ = open_keep_alive(member)
+        gone, handler = open_keep_alive(member)
+        handler.closed()
+    assert (stream.final_statuses, gone.final_statuses) == ([errors.STOPPED], [])
+
+
+async def test_renewals_that_wait_for_the_log_are_bounded_by_the_memory(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        await member.request(LeaseGrantRequest(TTL=100, ID=7))
+        member.clock.now += 60
+        member.consensus.lease_expirer.checkpoint_before_transfer()
+        await member.proposer.stop()
+        memory = member.services.pipeline.memory
+        memory.resize(200_000)
+        stream, handler = open_keep_alive(member)
+        for _ in range(600):
+            handler.message(keep_alive_request(7))
+        assert stream.final_statuses == [errors.TOO_MANY_RENEWALS]
+        await until(lambda: not memory.reserved_bytes, "the failed renewals are released")
+
+
+@pytest.mark.medium
+async def test_revocations_of_many_keys_do_not_share_an_entry(tmp_path: Path) -> None:
+    limits = ProposalLimits(max_batch_cost_s=estimate_cost_s(1, 0, 200))
+    async with running(tmp_path, limits=limits) as member:
+        await member.request_all(*[LeaseGrantRequest(TTL=100, ID=lease) for lease in (1, 2)])
+        await member.request_all(*[PutRequest(key=b"%d" % n, lease=1 + n % 2) for n in range(600)])
+        index = member.raw_node.last_index
+        await member.request_all(LeaseRevokeRequest(ID=1), LeaseRevokeRequest(ID=2))
+        assert member.raw_node.last_index >= index + 2
+
+
+@pytest.mark.medium
+async def test_long_lease_list_yields_and_may_have_leases_that_this_member_lacks(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A standby lists the leases of its primary."""
+    ids = list(range(20_001))
+    async with running(tmp_path) as member:
+        users = AuthUsers(member)
+        await users.set_up()
+        monkeypatch.setattr(member.consensus.leases, "list_ids", lambda: asyncio.sleep(0, ids))
+        monkeypatch.setattr("rusd.runtime.steps.STEP_DURATION_S", -1.0)
+        caller = IdentifiedClient(users.identity("nobody"))
+        listing = asyncio.create_task(member.request(LeaseLeasesRequest(), caller))
+        for _ in range(20):
+            await asyncio.sleep(0)
+        assert not listing.done()
+        assert [lease.ID for lease in (await listing).leases] == ids

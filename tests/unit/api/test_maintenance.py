@@ -4,6 +4,7 @@ import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -16,6 +17,7 @@ from rusd.pb.rpc_pb2 import (
     DefragmentRequest,
     DefragmentResponse,
     DeleteRangeRequest,
+    DowngradeRequest,
     HashKVRequest,
     HashKVResponse,
     HashRequest,
@@ -155,3 +157,25 @@ async def test_concurrent_defragment_calls_share_one_online_run(
         monkeypatch.setattr(Engine, "compact", broken)
         failure = Status(Code.UNKNOWN, "No space left on device")
         assert [await service.call(DefragmentRequest()) for _ in range(2)] == [failure] * 2
+
+
+async def test_hash_calls_are_timed(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        await member.request(PutRequest(key=b"k"))
+        started_at = member.keyspace.now()
+        before = await member.request(HashRequest())
+        await member.request(PutRequest(key=b"k"))
+        assert (await member.request(HashRequest())).hash != before.hash
+        await member.request(HashKVRequest())
+        service = member.services.maintenance
+        for durations, count in (service.hash_durations, 2), (service.hash_kv_durations, 1):
+            assert sum(durations.counts) == count
+            assert 0 <= durations.total <= member.keyspace.now() - started_at
+
+
+async def test_every_downgrade_action_is_rejected(tmp_path: Path) -> None:
+    actions: list[Any] = ["VALIDATE", "ENABLE", "CANCEL", 3]
+    async with running(tmp_path) as member:
+        found = await member.request_all(*[DowngradeRequest(action=each) for each in actions])
+        assert found[:2] == [errors.NOTHING_TO_DOWNGRADE] * 2
+        assert found[2:] == [errors.NO_INFLIGHT_DOWNGRADE, errors.UNKNOWN_METHOD]

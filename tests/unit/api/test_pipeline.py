@@ -1,6 +1,7 @@
 """Every RPC that waits does so alike: for permissions, cancellation, metrics and the slow log."""
 
 import asyncio
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -10,21 +11,38 @@ from unittest.mock import patch
 
 import pytest
 
+from rusd.api import errors
+from rusd.api.pipeline import Call, Read
 from rusd.extensions import EXTENSIONS
+from rusd.mvcc.execution.txn import TxnPlan
 from rusd.mvcc.store.disk_reader import MAX_FETCHED_BYTES
+from rusd.mvcc.store.errors import BackendError, CorruptBackendError
+from rusd.mvcc.store.limits import KeyspaceLimits
+from rusd.node.environment import Environment
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime.steps import Steps
 from rusd.statemachine.entry import RequestKind
 from rusd.wire.grpc import Code
 from rusd.wire.http2 import frames
 from rusd.wire.memory_budget import Reservation
+from rusd.wire.service import RequestHeaders
 from tests.support.extensions import extension_of
-from tests.support.inprocess_member import RunningMember, in_process_server, running, until
+from tests.support.inprocess_cluster import inprocess_cluster
+from tests.support.inprocess_member import (
+    ResponseRecorder,
+    RunningMember,
+    in_process_server,
+    running,
+    unary_call,
+    until,
+)
 from tests.support.methods import METHODS
 from tests.support.mvcc.slow_disk import SlowDisk
 from tests.support.tls.certificates import CapturedLog
-from tests.support.users import AuthUsers
+from tests.support.users import AuthUsers, IdentifiedClient
 from tests.support.wire.http2.in_memory import MAX_WINDOW_UPDATE, InMemoryConnection
+from tests.unit.api.test_authenticator import authenticating_member
+from tests.unit.api.test_point_get import BusyClient
 
 LIST: Final = {"key": b"a", "range_end": b"b"}
 READ: Final = {"request_range": LIST}
@@ -242,3 +260,171 @@ async def test_paused_range_stream_ends_only_if_its_own_user_is_deleted(
         code = Code.PERMISSION_DENIED if deleted_user == "lister" else Code.OK
         assert lab.dispatcher.stats.counts([], {}).finished[path.encode(), code] == 1
         assert (len(client.transport.written) > 6 << 20) == (code == Code.OK), "it ends at once"
+
+
+@pytest.mark.parametrize("pause", ["between steps", "for an operation"])
+@pytest.mark.medium
+async def test_running_read_fails_only_if_its_user_loses_the_permission(
+    tmp_path: Path, pause: str
+) -> None:
+    paused: list[Callable[[], None]] = []
+    continued: list[Call[rpc.RangeRequest]] = []
+
+    def scan(call: Call[rpc.RangeRequest]) -> Steps[bytes]:
+        if pause == "between steps":
+            yield paused.append
+        else:
+            yield from pipeline.wait(call, paused.append)
+            continued.append(call)
+        return b"secret"
+
+    async with running(tmp_path) as member:
+        users = AuthUsers(member)
+        await users.set_up()
+        pipeline = member.services.pipeline
+        authorize = member.storage.authorizer.check_range
+        read = Read(parse=rpc.RangeRequest.FromString, authorize=authorize, execute=scan)
+        revoked, other = (IdentifiedClient(users.identity(user)) for user in ("reader", "both"))
+        for client in revoked, other:
+            pipeline.read(read, unary_call(client, 1, rpc.RangeRequest(key=b"a")))
+        await until(lambda: len(paused) == 2, "both have begun")
+        await users.revoke("reader", b"a")
+        for resume in paused:
+            resume()
+        assert await revoked.wait_response() == errors.PERMISSION_DENIED
+        assert await other.wait_response() == b"secret"
+        assert all(call.client is other for call in continued)
+
+
+async def test_reads_and_failures_wait_while_the_event_loop_has_no_time(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    paused: list[Callable[[object], None]] = []
+    async with running(tmp_path) as member:
+        monkeypatch.setattr("rusd.runtime.steps.STEP_DURATION_S", -1.0)
+        pipeline = member.services.pipeline
+        read = Read(parse=bytes, execute=lambda call: pipeline.wait(call, paused.append))
+        for result, response in (
+            (b"done", b"done"),
+            (BackendError("I/O error"), errors.READ_FAILED),
+            (CorruptBackendError("checksum mismatch"), errors.CORRUPT),
+        ):
+            pipeline.read(read, unary_call(client := ResponseRecorder(), 1, b""))
+            assert not paused
+            await until(lambda: paused, "it starts")
+            paused.pop()(result)
+            assert not client.responses
+            assert await client.wait_response() == response
+        assert member.storage.corruption_reporter.count == 1
+
+
+@pytest.mark.medium
+async def test_slow_request_log_shows_keys_only_of_known_clients(tmp_path: Path) -> None:
+    log = CapturedLog(tmp_path / "log")
+
+    async def logged(request: Any, user: str | None = None) -> list[object]:
+        response = await member.request(request, IdentifiedClient(users.identity(user)))
+        *_, line = (entry for entry in log.entries("warn") if "method" in entry)
+        size = 0 if response == errors.USER_EMPTY else response.ByteSize()
+        assert line["response-size"] == size
+        return [line.get(name) for name in ("key", "range-end", "limit", "ranges")]
+
+    async with running(
+        tmp_path / "data", "--warning-unary-request-duration=1us", log=log.log
+    ) as member:
+        users = AuthUsers(member)
+        page = rpc.RangeRequest(key=b"p", range_end=b"q", limit=3)
+        assert await logged(page) == ["p", "q", 3, None]
+        txn = rpc.TxnRequest(success=[READ, {"request_range": page}])
+        assert await logged(txn) == ["a", "b", None, 2]
+        assert await logged(rpc.TxnRequest()) == [None] * 4
+        await users.set_up()
+        assert await logged(page, "reader") == ["p", "q", 3, None]
+        assert await logged(page) == [None] * 4
+
+
+async def test_fast_read_is_not_logged(tmp_path: Path) -> None:
+    log = CapturedLog(tmp_path / "log")
+    async with running(
+        tmp_path / "data", "--warning-unary-request-duration=1m", log=log.log
+    ) as member:
+        await member.request(rpc.RangeRequest(key=b"p", range_end=b"q"))
+    assert "request stats" not in str(log.entries())
+
+
+@pytest.mark.parametrize("wait", ["client", "time", "disk", "memory"])
+@pytest.mark.medium
+async def test_waiting_read_frees_its_parsed_request(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, wait: str
+) -> None:
+    """No memory budget counts it."""
+
+    def execute(call: Call[rpc.RangeRequest]) -> bytes:
+        call.reservation.take(1 << 20)
+        return b""
+
+    async with running(tmp_path) as member:
+        await member.request(rpc.PutRequest(key=b"a", value=bytes(MAX_FETCHED_BYTES)))
+        for name in "STEP_DURATION_S", "ITERATION_BUDGET_S":
+            monkeypatch.setattr(f"rusd.runtime.steps.{name}", -1.0 if wait == "time" else 1000.0)
+        pipeline = member.services.pipeline
+        read = Read(parse=rpc.RangeRequest.FromString, execute=execute)
+        client = BusyClient() if wait == "client" else ResponseRecorder()
+        request = rpc.RangeRequest(key=b"a")
+        references = sys.getrefcount(request)
+        with holding(member, "disk" if wait == "disk" else "memory") as is_held:
+            if wait == "disk":
+                pipeline.read(read, unary_call(client, 0, request))
+                await until(is_held, "another read occupies the disk")
+            pipeline.read(read, unary_call(client, 1, request), request)
+            assert not client.responses
+            assert sys.getrefcount(request) == references
+
+
+@pytest.mark.medium
+async def test_work_limit_is_checked_with_current_keys_and_permissions(tmp_path: Path) -> None:
+    environment = Environment(keyspace_limits=KeyspaceLimits(max_txn_revisited_keys=0))
+    txn = rpc.TxnRequest(success=[READ, READ, READ, {"request_put": {"key": b"z"}}])
+    async with inprocess_cluster(tmp_path, environment=environment) as cluster:
+        await cluster[2].write(b"a")
+        cluster[2].stall_apply()
+        await cluster[1].request(rpc.DeleteRangeRequest(key=b"a"))
+        client = ResponseRecorder()
+        plan = TxnPlan(txn)
+        references = sys.getrefcount(plan)
+        cluster[2].services.pipeline.write(RequestKind.TXN, unary_call(client, 1, txn), plan)
+        assert sys.getrefcount(plan) == references, "it waits without its parsed request"
+        cluster[2].resume_apply()
+        assert isinstance(await client.wait_response(), bytes)
+
+        await cluster[1].write(b"a")
+        users = AuthUsers(cluster[1])
+        await users.set_up()
+        for user, status in ("root", errors.TXN_TOO_COMPLEX), ("nobody", errors.PERMISSION_DENIED):
+            assert await cluster[1].request(txn, IdentifiedClient(users.identity(user))) == status
+
+
+async def test_write_of_a_client_that_does_not_read_gets_only_spare_memory(tmp_path: Path) -> None:
+    put = rpc.PutRequest(key=b"a", value=bytes(50_000), prev_kv=True)
+    async with running(tmp_path) as member:
+        await member.request(put)
+        assert (await member.request(put, BusyClient())).prev_kv.value == put.value
+        with holding(member, "memory") as waits_for_memory:
+            member.services.kv.put([unary_call(client := BusyClient(), 1, put)])
+            assert not waits_for_memory()
+    assert client.responses == {1: errors.STOPPED}
+
+
+@pytest.mark.medium
+async def test_running_read_needs_a_valid_token_once_auth_is_enabled(tmp_path: Path) -> None:
+    paused: list[Callable[[object], None]] = []
+    async with authenticating_member(tmp_path) as harness:
+        client = IdentifiedClient(harness.users.identity("root"))
+        await harness.users.disable()
+        pipeline = harness.member.services.pipeline
+        read = Read(parse=bytes, execute=lambda call: pipeline.wait(call, paused.append))
+        pipeline.read(read, (client, 1, RequestHeaders(b"", {b"token": b"forged.9999"}), b""))
+        await until(lambda: paused, "it starts")
+        await harness.users.enable()
+        paused.pop()(b"secret")
+        assert await client.wait_response() == errors.INVALID_AUTH_TOKEN

@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from rusd.api import errors
 from rusd.api.point_get import (
     LINEARIZABLE_GET,
     OTHER_RANGE,
@@ -14,8 +15,17 @@ from rusd.api.point_get import (
     classify_range,
     key_of,
 )
-from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest
-from tests.support.inprocess_member import running
+from rusd.pb.rpc_pb2 import (
+    AuthStatusRequest,
+    DeleteRangeRequest,
+    LeaseTimeToLiveRequest,
+    MemberListRequest,
+    PutRequest,
+    RangeRequest,
+)
+from tests.support.inprocess_cluster import InProcessCluster
+from tests.support.inprocess_member import ResponseRecorder, running, unary_call
+from tests.support.mvcc.slow_disk import SlowDisk, TickingClock
 
 _LIMITS = (0, 1, 2, 500, 2**63 - 1)
 _KEY_SIZES = (1, 127, 128, 700)
@@ -61,3 +71,60 @@ async def test_shortcut_responds_like_a_range_of_that_key(tmp_path: Path) -> Non
             gets = [RangeRequest(key=key, limit=limit) for key in keys]
             lists = [RangeRequest(key=key, range_end=key + b"\0", limit=limit) for key in keys]
             assert await member.request_all(*gets) == await member.request_all(*lists)
+
+
+class BusyClient(ResponseRecorder):
+    """Reads no large response, and abandons the calls whose tags are below `first_awaited`."""
+
+    first_awaited = 0
+
+    def may_build_large_response(self, _tag: int, /) -> bool:
+        return False
+
+    def defer(self, _tag: int, _again: object, /) -> None:
+        pass
+
+    def is_awaiting(self, tag: int, /) -> bool:
+        return tag >= self.first_awaited
+
+
+async def test_batch_of_large_gets_waits_for_its_client_after_4_mib(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        await member.request_all(PutRequest(key=b"L", value=bytes(100_000)), PutRequest(key=b"s"))
+        client = BusyClient()
+        gets = [RangeRequest(key=b"L")] * 42 + [RangeRequest(key=b"s")]
+        member.services.kv.range([unary_call(client, *each) for each in enumerate(gets)])
+        assert list(client.responses) == [*range(41), 42]
+        SlowDisk(member.keyspace).release()
+        for small in gets[-1], AuthStatusRequest(), MemberListRequest(), LeaseTimeToLiveRequest():
+            assert (await member.request(small, BusyClient())).HasField("header")
+    assert client.responses[41] == errors.STOPPED
+
+
+@pytest.mark.medium
+async def test_waiting_gets_are_dropped_once_abandoned(cluster: InProcessCluster) -> None:
+    cluster[2].stall_apply()
+    await cluster[1].write(b"k")
+    client = BusyClient()
+    cluster[2].services.kv.range([unary_call(client, n, RangeRequest(key=b"k")) for n in range(3)])
+    for tag in 0, 1:
+        client.first_awaited = tag + 1
+        assert await client.wait_response(tag) == errors.CANCELED
+    cluster[2].resume_apply()
+    assert isinstance(await client.wait_response(2), bytes)
+
+
+async def test_batch_of_gets_stops_reading_the_disk_when_its_time_is_up(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running(tmp_path) as member:
+        await member.request_all(PutRequest(key=b"0"), PutRequest(key=b"1"))
+        monkeypatch.setattr("rusd.runtime.steps.STEP_DURATION_S", -1.0)
+        member.keyspace.state.young_cache.clear()
+        member.keyspace.disk.now = TickingClock(1.0)
+        client = ResponseRecorder()
+        calls = [unary_call(client, tag, RangeRequest(key=b"%d" % tag)) for tag in range(2)]
+        member.services.kv.range(calls)
+        assert list(client.responses) == [0]
+        assert isinstance(await client.wait_response(1), bytes)
+        assert member.keyspace.counters.ranges == 2

@@ -126,3 +126,22 @@ async def test_follower_that_cannot_start_a_thread_applies_the_same(
     are_stored = Compare(key=b"k", range_end=b"l", target=Compare.VALUE, value=VALUE)
     assert (await leader.request(TxnRequest(compare=[are_stored], success=[PUT]))).succeeded
     assert (await follower.request(GET.request_range)).count == 1
+
+
+@pytest.mark.parametrize(("count", "value_bytes"), [(2 * MAX_FETCHED_ROWS, 1), (8, 300_000)])
+@pytest.mark.medium
+async def test_prefetch_loads_many_or_large_values_in_rounds(
+    tmp_path: Path, count: int, value_bytes: int
+) -> None:
+    async with running(tmp_path, "--max-txn-ops=1000") as member:
+        gets = [RangeRequest(key=b"%d" % number) for number in range(count)]
+        await member.request_all(*[PutRequest(key=x.key, value=bytes(value_bytes)) for x in gets])
+        txn = TxnRequest(success=[RequestOp(request_range=get) for get in gets])
+        disk = SlowDisk(member.keyspace)
+        reads = asyncio.create_task(member.request_all(*([txn] if value_bytes == 1 else gets)))
+        await until(lambda: disk.held, "the first round")
+        assert disk.row_count <= count // 2
+        assert member.services.pipeline.disk_slots.free >= -value_bytes
+        disk.release()
+        await reads
+        assert (disk.row_count, disk.has_blocked) == (count, False)

@@ -110,3 +110,4 @@ async def test_keys_of_a_lease_wait_for_memory(tmp_path: Path) -> None:
         assert not memory.reserved_bytes
         member.keyspace.responses = ResponseBudget(len(VALUE))
         assert await member.request(request) == errors.RESPONSE_TOO_LARGE
+        assert (await member.request(rpc.LeaseTimeToLiveRequest(ID=1))).grantedTTL == 1000

@@ -13,14 +13,14 @@ from rusd.api.method_permissions import Access
 from rusd.auth.jwt_tokens import JwtTokens
 from rusd.auth.simple_tokens import SimpleTokens, TokenRecord, secret_digest
 from rusd.node.errors import ReadTimeoutError
-from rusd.pb.rpc_pb2 import AuthUserGrantRoleRequest, WatchRequest, WatchResponse
+from rusd.pb.rpc_pb2 import AuthUserGrantRoleRequest, RangeRequest, WatchRequest, WatchResponse
 from rusd.statemachine.entry import RequestKind
-from rusd.wire.service import StreamHandler, StreamMethod
+from rusd.wire.service import RequestHeaders, StreamHandler, StreamMethod
 from tests.support.api.fakes import RecordedStream
-from tests.support.api.interceptor_harness import SNAPSHOT, WATCH, InterceptorHarness
+from tests.support.api.interceptor_harness import HEALTH_WATCH, SNAPSHOT, WATCH, InterceptorHarness
 from tests.support.declared_rpcs import RPCS
 from tests.support.inprocess_cluster import InProcessCluster, inprocess_cluster
-from tests.support.inprocess_member import RunningMember, running, until
+from tests.support.inprocess_member import ResponseRecorder, RunningMember, running, until
 from tests.support.users import AuthUsers
 
 _CREATE_WATCH_REQUEST = WatchRequest(create_request={"key": b"a"}).SerializeToString()
@@ -132,6 +132,11 @@ async def test_any_number_of_streams_wait_with_bounded_messages(tmp_path: Path) 
         stopped, _ = harness.open(WATCH, metadata)
         harness.interceptor.stop()
         assert (stopped.final_statuses, harness.opened_handlers) == ([errors.STOPPED], [])
+        harness.open(HEALTH_WATCH, metadata)
+        assert harness.opened_handlers, "a public method does not wait for its token"
+        lock = "/v3lockpb.Lock/Lock"
+        status = harness.authenticator.check_stream(lock, stopped.stream, caught_up=False)
+        assert status is None, "the calls that it makes wait for the token"
 
 
 @pytest.mark.parametrize("ahead", [1, 10**9])
@@ -153,3 +158,23 @@ async def test_forged_token_with_a_future_index_opens_no_stream(tmp_path: Path, 
         handler.message(_CREATE_WATCH_REQUEST)
         (response,) = await watch.messages(1)
         assert WatchResponse.FromString(response).canceled
+
+
+@pytest.mark.medium
+async def test_serializable_reads_wait_for_their_token_or_time_out(tmp_path: Path) -> None:
+    async with _cluster_with_lagging_member(tmp_path) as (cluster, token):
+        client = ResponseRecorder()
+
+        def read(tag: int, range_end: bytes) -> None:
+            request = RangeRequest(key=b"a", range_end=range_end, serializable=True)
+            head = RequestHeaders(b"", {b"token": token})
+            cluster[3].services.kv.range([(client, tag, head, request.SerializeToString())])
+
+        read(1, b"")
+        read(2, b"b")
+        cluster[3].consensus.read_index.fail_all(ReadTimeoutError)
+        assert [await client.wait_response(tag) for tag in (1, 2)] == [errors.TIMEOUT] * 2
+        cluster.heal()
+        read(3, b"b")
+        await cluster.wait_until_synced()
+        assert isinstance(await client.wait_response(3), bytes)

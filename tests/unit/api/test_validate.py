@@ -1,5 +1,7 @@
 """Validation rejects the same requests as etcd, before any data is read."""
 
+import pytest
+
 from rusd.api import errors
 from rusd.api.validate import (
     check_txn,
@@ -12,6 +14,7 @@ from rusd.pb.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
+from rusd.wire.grpc import Status
 from tests.fuzz.lengths import with_huge_lengths
 from tests.fuzz.targets.comparisons import plain_requests
 
@@ -69,3 +72,43 @@ def test_flood_of_operations_cannot_hide_behind_an_unknown_group() -> None:
     message = flood + b"\x7b\x12\x0b" + b"\xff" * 11 + b"\x7c"
     assert TxnRequest.FromString(message).success
     assert has_too_many_fields(message, MAX_TXN_OPS)
+
+
+def delete(key: bytes, range_end: bytes = b"") -> RequestOp:
+    return RequestOp(request_delete_range={"key": key, "range_end": range_end})
+
+
+@pytest.mark.parametrize(
+    ("operations", "expected"),
+    [
+        ([A, B], None),
+        ([txn(A, failure=(A,))], None),
+        ([txn(A, failure=(delete(b"a"),))], None),
+        ([delete(b"a", b"b"), delete(b"a"), delete(b"c", b"a"), B], None),
+        ([A, A], errors.DUPLICATE_KEY),
+        ([txn(A, A)], errors.DUPLICATE_KEY),
+        ([txn(A), txn(failure=(A,))], errors.DUPLICATE_KEY),
+        ([A, txn(A)], errors.DUPLICATE_KEY),
+        ([txn(A), delete(b"a")], errors.DUPLICATE_KEY),
+        ([B, txn(delete(b"a", b"c"))], errors.DUPLICATE_KEY),
+        ([B, txn(failure=(delete(b"a", b"\0"),))], errors.DUPLICATE_KEY),
+        ([txn(*[delete(b"a")] * (MAX_TXN_OPS - 1))], None),
+        ([txn(*[delete(b"a")] * MAX_TXN_OPS)], errors.TOO_MANY_OPS),
+        ([A, RequestOp()], errors.KEY_NOT_FOUND),
+        ([RequestOp(request_range={"key": b"a", "sort_order": 3})], errors.INVALID_SORT_OPTION),
+        ([RequestOp(request_range={"key": b"a", "sort_target": 5})], errors.INVALID_SORT_OPTION),
+    ],
+)
+def test_txn_branches_are_validated(operations: list[RequestOp], expected: Status | None) -> None:
+    for request in TxnRequest(success=operations), TxnRequest(failure=operations):
+        assert check_txn(TxnPlan(request), MAX_TXN_OPS) == expected
+
+
+@pytest.mark.parametrize(
+    "unknown_field", [b"\x78\xfa\x7f", b"\x79" + b"\x7a" * 8, b"\x7d" + b"\x7a" * 4, b"\x7a\2\0\0"]
+)
+def test_txn_fields_are_counted_past_unknown_ones(unknown_field: bytes) -> None:
+    """The limit is 32 fields per operation. Five of them precede the nested operations."""
+    for count in 27, 28:
+        nested = TxnRequest(failure=[txn(*[RequestOp()] * count)]).SerializeToString()
+        assert has_too_many_fields(b"\x7b" + unknown_field + b"\x7c" + nested, 1) == (count == 28)

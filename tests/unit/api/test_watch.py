@@ -17,6 +17,7 @@ from rusd.mvcc.store.response_budget import ResponseBudget
 from rusd.node.environment import Environment
 from rusd.pb.kv_pb2 import Event
 from rusd.pb.rpc_pb2 import (
+    CompactionRequest,
     DeleteRangeRequest,
     PutRequest,
     WatchCreateRequest,
@@ -27,8 +28,10 @@ from rusd.pb.rpc_pb2 import (
 from rusd.statemachine.entry import RequestKind
 from rusd.wire.grpc import Code
 from rusd.wire.memory_budget import Reservation
+from rusd.wire.refusals import Limit
 from tests.support.api.fakes import RecordedStream, only_stream
-from tests.support.inprocess_member import CLUSTER_ID, MEMBER_ID, RunningMember, running
+from tests.support.inprocess_member import CLUSTER_ID, MEMBER_ID, RunningMember, running, until
+from tests.support.users import AuthUsers
 
 
 class WatchServiceHarness:
@@ -81,6 +84,7 @@ async def watch_service(
         yield harness
         harness.stream.closed()
         assert not len(harness.watchers)
+        assert harness.service.watcher_bytes == 0
 
 
 def summarize(response: WatchResponse) -> tuple[int, list[tuple[Any, bytes, int]]]:
@@ -248,7 +252,95 @@ async def test_large_previous_values_are_split_or_cancel_the_watcher(
         await harness.response()
         if is_one_revision:
             await harness.member.request(DeleteRangeRequest(key=b"k", range_end=b"l"))
-            assert "watch without prev_kv" in (await harness.response()).cancel_reason
+            response = await harness.response()
+            assert response.canceled
+            assert "watch without prev_kv" in response.cancel_reason
+            assert (harness.stream.watchers, harness.service.watcher_bytes) == ([], 0)
+            assert harness.service.memory.refusals.counts[Limit.RESPONSE_SIZE] == 1
         else:
             await harness.member.request_all(*(DeleteRangeRequest(key=key) for key in keys))
             assert [each.events[0].prev_kv.key for each in await harness.responses(5)] == keys
+
+
+async def test_watch_ids_skip_those_in_use_and_invalid_watchers_get_none(tmp_path: Path) -> None:
+    async with watch_service(tmp_path) as harness:
+        for watch_id in 1, 0, 0, 0:
+            harness.create(key=b"a", watch_id=watch_id)
+        assert [each.watch_id for each in await harness.responses(4)] == [1, 0, 2, 3]
+        harness.create(key=b"a", watch_id=1)
+        harness.create(key=b"a", range_end=b"a")
+        harness.create(key=b"a", start_revision=-1)
+        found = {(x.watch_id, x.created, x.canceled) for x in await harness.responses(3)}
+        assert found == {(-1, True, True)}
+
+
+async def test_progress_waits_for_watchers_that_are_ahead_or_behind(tmp_path: Path) -> None:
+    async with watch_service(tmp_path) as harness:
+
+        def progress() -> list[tuple[int, int]]:
+            harness.client.sent.clear()
+            list(harness.stream.notify_progress())
+            harness.request_progress()
+            responses = map(WatchResponse.FromString, harness.client.sent)
+            return [(each.watch_id, each.header.revision) for each in responses]
+
+        for revision in 2, 100:
+            harness.create(key=b"a", start_revision=revision, progress_notify=True)
+        assert progress() == []
+        await harness.put(b"other")
+        await until(lambda: harness.watchers.synced_revision == 2, "the broadcast")
+        assert progress() == [(0, 2)]
+        harness.send(cancel_request={"watch_id": 1})
+        assert progress() == [(0, 2), (-1, 2)]
+
+        harness.client.congested = True
+        await harness.put(b"a")
+        await until(lambda: harness.watchers.synced_revision == 3, "the broadcast")
+        assert progress() == []
+        harness.client.congested = False
+        harness.stream.writable()
+        found = [summarize(each) for each in await harness.responses(2)]
+        assert found == [(0, [(Event.PUT, b"a", 3)]), (-1, [])]
+
+        await harness.member.request(CompactionRequest(revision=3))
+        harness.create(key=b"a", start_revision=1)
+        _, compacted = await harness.responses(2)
+        assert (compacted.compact_revision, compacted.header.revision) == (3, 0)
+        harness.send(cancel_request={"watch_id": 0})
+        assert (harness.stream.watchers, harness.service.watcher_bytes) == ([], 0)
+
+
+async def test_full_watcher_memory_ends_a_connection_of_the_heaviest_user(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        await AuthUsers(member).set_up()
+        limit_watcher_memory(member, 1_000_000)
+        clients: list[RecordedStream] = []
+        for user, key_bytes in ("root", 220_000), ("both", 160_000), ("both", 140_000):
+            harness = open_stream(member, f"port {len(clients)}")
+            harness.client.connection.common_name = user
+            harness.create(key=b"p" * key_bytes)
+            clients.append(harness.client)
+        assert [each.final_statuses for each in clients] == [[], [errors.TOO_MANY_WATCHERS], []]
+
+
+async def test_watcher_memory_counts_streams_and_the_ranges_of_open_streams(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running(tmp_path) as member:
+        limit_watcher_memory(member, 100_000)
+        idle = [open_stream(member, "idle") for _ in range(40)]
+        member.services.watch.enforce_memory_limit()
+        assert len(member.services.watch.streams) == 40, "they have no watchers"
+        idle[0].create(key=b"k")
+        assert not member.services.watch.streams
+
+        monkeypatch.setattr("rusd.runtime.steps.STEP_DURATION_S", -1.0)
+        heavy = open_stream(member, "heavy")
+        light = open_stream(member, "light")
+        for number in range(60):
+            heavy.create(key=b"%d" % number)
+        assert not heavy.client.final_statuses
+        light.create(key=b"k" * 15_000)
+        assert heavy.client.final_statuses == [errors.TOO_MANY_WATCHERS]
+        light.create(key=b"k" * 15_000)
+        assert not light.client.final_statuses, "the other's ranges are about to be freed"

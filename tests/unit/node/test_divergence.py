@@ -74,6 +74,7 @@ async def assert_rejects_clients(member: ClusterMember) -> None:
     for response in (health, ready):
         assert "rusd conflict show" in response.body.decode()
     assert (await get_health(member, "/livez")).status == 200, "a restart would not help"
+    assert (await get_health(member, "/health", "exclude=CORRUPT&serializable=true")).status == 200
 
 
 async def test_member_with_an_old_copy_of_its_disk_serves_no_clients(tmp_path: Path) -> None:

@@ -29,7 +29,8 @@ def send_through(
     """
     exchange = RecordingExchange()
     exchange.secure = secure
-    host_filter.handle(HttpRequest(method, path, headers=headers), exchange)
+    path, _, query = path.partition("?")
+    host_filter.handle(HttpRequest(method, path, query, headers), exchange)
     assert exchange.response is not None
     return exchange.response, dict(exchange.headers)
 
@@ -71,7 +72,11 @@ def test_only_v3_paths_reach_the_gateway(path: str, expected: bytes) -> None:
 
 @pytest.mark.parametrize(
     ("path", "location"),
-    [("//v3//kv/range", "/v3/kv/range"), ("//\\evil.example\r\n", "/%5Cevil.example%0D%0A")],
+    [
+        ("//v3//kv/range", "/v3/kv/range"),
+        ("//health?a=%20+&b=\r", "/health?a=%20+&b=%0D"),
+        ("//\\evil.example\r\n", "/%5Cevil.example%0D%0A"),
+    ],
 )
 def test_repeated_slashes_are_redirected_within_the_host(path: str, location: str) -> None:
     response, _ = send_request(path)
@@ -89,6 +94,8 @@ def test_repeated_slashes_are_redirected_within_the_host(path: str, location: st
         ("evil", False),
         ("good:port", False),
         ("::1", True),
+        ("[goods", False),
+        ("xgood]", False),
         ("", False),
     ],
 )

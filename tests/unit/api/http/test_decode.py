@@ -10,7 +10,13 @@ from google.protobuf import json_format
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rusd.api.http.decode import BadJsonError, RequestDecoder, decode_first_request
+from rusd.api.http.decode import (
+    BadJsonError,
+    JsonLimitError,
+    PartialRequest,
+    RequestDecoder,
+    decode_first_request,
+)
 from rusd.api.http.encode import to_json
 from rusd.pb.rpc_pb2 import DESCRIPTOR, RangeRequest, TxnResponse, WatchRequest
 
@@ -42,6 +48,10 @@ def decode_error(text: str | bytes) -> str:
         ('{"sort_order":"NO_SUCH"}', {}),
         ('{"sort_order":-1}', {"sort_order": -1}),
         ('{"key":"Zg"}', {"key": b"f"}),
+        ('{"key":"-w","range_end":"_w=="}', {"key": b"\xfb", "range_end": b"\xff"}),
+        ('{"sort_order":2147483647}', {"sort_order": 2**31 - 1}),
+        ('{"sort_order":-2147483648}', {"sort_order": -(2**31)}),
+        ('{"serializable":false,"keys_only":true}', {"keys_only": True}),
         ('{"key":"Zm\\r\\n9v"}', {"key": b"foo"}),
     ],
 )
@@ -65,6 +75,7 @@ def test_json_decoder_accepts_lenient_forms(text: str, expected: dict[str, Any])
         ('{"key":"é"}', "invalid value for field key: 'é'"),
         ('{"range_end":"","rangeEnd":""}', 'duplicate field "rangeEnd"'),
         ('{"key":tru', "Expecting value: line 1 column 8"),
+        ('{"key":', "Expecting value: line 1 column 8"),
         ('{"key":"a\tb"}', "Invalid control character"),
     ],
 )
@@ -191,3 +202,42 @@ def test_json_decoder_splits_requests_of_any_size_and_alphabet(paddings: list[st
     body = "".join(json.dumps(each, ensure_ascii=False) for each in requests).encode()
     limits = [RangeRequest.FromString(each).limit for each in RequestDecoder(RANGE, body)]
     assert limits == [*range(len(paddings))]
+
+
+@pytest.mark.parametrize(
+    ("message", "field", "values"),
+    [
+        ("RangeRequest", "key", '"_/8=" "Zg=" "Zm9v!!!!" []'),
+        ("RangeRequest", "limit", "true 9223372036854775808 -9223372036854775809"),
+        ("RangeRequest", "sort_order", "true 2147483648 -2147483649"),
+        ("RangeRequest", "serializable", '1 "true"'),
+        ("RangeRequest", "no_such", "NaN Infinity"),
+        ("MemberRemoveRequest", "ID", "-1 18446744073709551616"),
+        ("AuthUserAddRequest", "name", r'1 1.5 "\ud800"'),
+        ("MemberAddRequest", "peerURLs", '"url" {} [1]'),
+    ],
+)
+def test_json_decoder_rejects_invalid_values(message: str, field: str, values: str) -> None:
+    for value in values.split():
+        with pytest.raises(BadJsonError):
+            decode_first_request(MESSAGES[message], f'{{"{field}":{value}}}'.encode())
+
+
+def test_json_decoder_skips_unknown_enum_names_in_a_list() -> None:
+    text = b'{"create_request":{"filters":["NO_SUCH","NOPUT",1]}}'
+    request = WatchRequest.FromString(decode_first_request(MESSAGES["WatchRequest"], text))
+    assert request.create_request.filters == [0, 1]
+
+
+@pytest.mark.parametrize(("max_txn_ops", "commas"), [(1, 65_536), (129, 66_048)])
+def test_json_value_limit_rises_with_max_txn_ops(max_txn_ops: int, commas: int) -> None:
+    text = b'{"no_such":[' + b'"",' * commas
+    assert decode_first_request(RANGE, text + b"0]},", max_txn_ops) == b""
+    with pytest.raises(JsonLimitError):
+        decode_first_request(RANGE, text + b"0,0]}", max_txn_ops)
+
+
+def test_partial_request_ends_with_its_last_bracket() -> None:
+    request = PartialRequest(b'{"a":[1')
+    assert [request.add_line(line) for line in (b'2,"]}"', b"]", b"}{")] == [False, False, True]
+    assert request.text == b'{"a":[1\n2,"]}"\n]\n}{\n', "a line break separates two tokens"

@@ -3,17 +3,21 @@
 import asyncio
 import json
 import logging
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from rusd.api.http.gateway import JsonGateway
+import pytest
+
+from rusd.api.http.gateway import JsonGateway, RequestBodyParser, respond_with_error
 from rusd.pb.kv_pb2 import KeyValue
 from rusd.pb.rpc_pb2 import PutRequest, PutResponse, RangeResponse, WatchResponse
 from rusd.wire.dispatcher import BatchDispatcher
 from rusd.wire.grpc import Code, Status
 from rusd.wire.http import HeaderFields, HttpRequest, HttpResponse, HttpStreamListener
 from rusd.wire.inprocess import InProcessChannel
+from rusd.wire.refusals import Limit
 from rusd.wire.service import ServerStream, StreamMethod, UnaryCall, UnaryMethod
 from tests.support.declared_rpcs import ROUTES
 from tests.support.heap import allocated_bytes
@@ -199,6 +203,7 @@ async def test_stream_failing_before_first_message_sets_http_status() -> None:
     assert exchange.stream_head is not None
     assert exchange.stream_head[0] == 503
     assert exchange.lines == [{"error": {"code": 14, "message": "no"}}]
+    assert exchange.written.endswith(b"\n")
 
 
 async def test_streamed_messages_of_mixed_size_stay_in_order() -> None:
@@ -243,12 +248,16 @@ async def test_stream_disconnect_is_reported_once() -> None:
     services = GatewayHarness()
     exchange = services.send_request("/v3/watch", "{}")
     (stream,) = services.streams
-    stream.send(WatchResponse(cancel_reason="x" * 400_000).SerializeToString())
+    for _ in range(3):
+        stream.send(WatchResponse(cancel_reason="x" * 400_000).SerializeToString())
     assert exchange.listener is not None
     exchange.listener.closed()
     stream.send(b"")
     stream.finish()
     assert services.events.count("closed") == 1
+    await until(lambda: exchange.written, "the running conversion ends")
+    await asyncio.wrap_future(services.thread.submit(int))
+    assert (len(exchange.lines), services.dispatcher.memory.reserved_bytes) == (1, 0)
 
 
 async def test_gateway_calls_pass_through_interceptor() -> None:
@@ -297,3 +306,116 @@ async def test_gateway_drops_an_unparsed_body_when_its_client_disconnects() -> N
     is_released.set()
     await asyncio.to_thread(harness.thread.shutdown)
     assert held_bytes < 1_000_000
+
+
+@pytest.mark.parametrize("client", ["reads", "leaves while idle", "leaves during a conversion"])
+async def test_large_response_is_reserved_and_paced_by_its_client(client: str) -> None:
+    harness = GatewayHarness()
+    memory = harness.dispatcher.memory
+    exchange = harness.send_request("/v3/kv/range", "{}")
+    exchange.congested = True
+    await asyncio.sleep(0)
+    ((connection, tag, _, _),) = harness.pending_calls
+    response = RangeResponse(kvs=[KeyValue(value=bytes(300_000))] * 4).SerializeToString()
+    connection.reply(tag, response)
+    await asyncio.wrap_future(harness.thread.submit(int))
+    headers = (
+        ("Content-Type", "application/json"),
+        ("Grpc-Metadata-Content-Type", "application/grpc"),
+    )
+    assert (exchange.stream_head, exchange.written) == ((200, headers), b"")
+    assert [each.size_bytes for each in memory.client_paced] == [len(response)]
+
+    assert exchange.listener is not None
+    if client != "leaves while idle":
+        exchange.congested = False
+        exchange.listener.writable()
+        exchange.listener.writable()
+    if client != "reads":
+        exchange.is_finished = True
+        exchange.listener.closed()
+    if client != "leaves while idle":
+        assert memory.reserved_bytes == len(response)
+        await exchange.wait()
+    assert memory.reserved_bytes == 0
+    expected = {"kvs": [{"value": "A" * 400_000}] * 4}
+    assert exchange.lines == ([expected] if client == "reads" else [])
+
+
+@pytest.mark.parametrize("step_s", [-1.0, 1000.0])
+async def test_streamed_requests_wait_while_their_client_does_not_read(
+    monkeypatch: pytest.MonkeyPatch, step_s: float
+) -> None:
+    """They are parsed one at a time, or all at once. Invalid JSON only ends the requests."""
+    monkeypatch.setattr("rusd.runtime.steps.STEP_DURATION_S", step_s)
+    harness = GatewayHarness()
+    exchange = RecordingExchange()
+    exchange.congested = True
+    harness.gateway.handle(HttpRequest("POST", "/v3/watch", body=b"{}{}{}bad{}"), exchange)
+    await asyncio.sleep(0)
+    assert not harness.events
+    exchange.congested = False
+    assert exchange.listener is not None
+    exchange.listener.writable()
+    await until(lambda: "half_closed" in harness.events, "all are delivered")
+    exchange.listener.writable()
+    assert [each for each in harness.events if each != "writable"] == [b"", b"", b"", "half_closed"]
+    harness.streams[0].finish(Status(Code.OK))
+    assert (exchange.stream_head, exchange.written) == ((200, ()), b"")
+
+
+async def test_gateway_counts_only_too_many_values_as_a_refusal() -> None:
+    harness = GatewayHarness()
+    for body, count in ("{", 0), ('{"a":[' + '"",' * 70_000, 1):
+        assert (await harness.send_request("/v3/kv/put", body).wait()).status_and_json[0] == 400
+        assert harness.dispatcher.stats.refusals.counts[Limit.REQUEST_COMPLEXITY] == count
+
+
+async def test_gateway_forwards_only_metadata_and_authorization_headers() -> None:
+    harness = GatewayHarness()
+    harness.send_request("/v3/watch", "", token="a", grpc_metadata_x="b", authorization="c")
+    assert harness.streams[0].head.metadata == {b"x": b"b", b"authorization": b"c"}
+
+
+def test_body_parser_yields_and_stops_at_an_oversized_message(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("rusd.runtime.steps.STEP_DURATION_S", -1.0)
+    parser = RequestBodyParser(ROUTES["/v3/lease/keepalive"], 2, 128, is_websocket=True)
+    parser.feed(b'{"ID":1}{"ID":')
+    for progress in (False, 0), (True, len('{"ID":\n')):
+        parser.parse_more()
+        assert (parser.is_exhausted, parser.partial_bytes) == progress
+    parser.feed(b'128}{"ID":2}')
+    while not parser.is_exhausted:
+        parser.parse_more()
+    assert list(parser.messages) == [b"\x08\x01"]
+    text = "grpc: received message larger than max (3 vs. 2)"
+    assert parser.error == Status(Code.RESOURCE_EXHAUSTED, text)
+
+
+def test_gateway_errors_have_the_http_statuses_of_google_rpc_code() -> None:
+    statuses = 499, 500, 400, 504, 404, 409, 403, 429, 400, 409, 400, 501, 500, 503, 500, 401
+    for code, status in enumerate(statuses, 1):
+        respond_with_error(exchange := RecordingExchange(), Status(Code(code), ""))
+        assert exchange.status_and_json == (status, {"error": "", "code": code})
+        assert exchange.headers == ([("Www-Authenticate", "")] if status == 401 else [])
+
+
+def test_closed_body_parser_holds_no_input(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rusd.runtime.steps.STEP_DURATION_S", 1000.0)
+    parser = RequestBodyParser(ROUTES["/v3/watch"], 100, 128, is_websocket=True)
+    parser.feed(b"{}{")
+    parser.parse_more()
+    line = bytes(100)
+    references = sys.getrefcount(line)
+    parser.feed(line)
+    parser.closed()
+    assert (len(parser.messages), parser.partial_bytes) == (0, 0)
+    assert sys.getrefcount(line) == references
+
+
+async def test_websocket_upgrade_needs_http1() -> None:
+    headers = {"upgrade": "websocket", "connection": "upgrade"}
+    exchange = GatewayHarness().send_request("/v3/watch", "", "GET", **headers)
+    assert exchange.status_and_json[0] == 501
