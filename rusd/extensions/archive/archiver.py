@@ -83,8 +83,8 @@ def load_keyring(config: Config) -> "Keyring | None":
     has_url = config.archive_url not in ("", DISABLED_URL)
     if not has_url and not config.archive_key_file:
         return None
-    if config.archive_base_interval <= 0 or config.archive_keep < 0:
-        raise ConfigError("--archive-base-interval must be positive, and --archive-keep at least 0")
+    if config.archive_base_interval <= 0:
+        raise ConfigError("--archive-base-interval must be positive")
     try:
         from rusd.extensions.archive.codec import Keyring
 
@@ -522,8 +522,9 @@ class Archiver:
         report = self.report()
         failure = "" if report is None else report.failure
         is_starting = self._status.recovery_point_at == -inf and not self.counters.failures
+        session = self._session
         if self._replica.is_ready_leader and failure != self._logged_failure:
-            if failure and not (is_starting and self._session is not None):
+            if failure and (not is_starting or session is None or session.store_error):
                 self._log.warn("archiving is failing", reason=failure)
             elif not failure:
                 self._log.info("the archive is up to date", timeline=self._status.timeline)

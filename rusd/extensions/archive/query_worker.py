@@ -126,7 +126,7 @@ class ContiguousHistory:
                 live.pop(event.key, None)
             else:
                 live[event.key] = event.value
-        return (KeyValue.FromString(live[key]) for key in sorted(live) if key > after or not after)
+        return (KeyValue.FromString(live[key]) for key in sorted(live) if key > after)
 
 
 class ArchivedKeyRange:
@@ -383,7 +383,7 @@ def _revision_message(archived: ArchivedKeyRange, change: KeyEvent) -> pb.Revisi
         event=event,
         time=archived.time_of(change.revision),
         user=archived.author_of(change.revision),
-        create_time=archived.time_of(event.kv.create_revision) if change.value else 0,
+        create_time=archived.time_of(event.kv.create_revision),
     )
 
 

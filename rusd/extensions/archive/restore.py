@@ -493,9 +493,11 @@ def prepare_recovery(
     problems: list[str] = []
     fallbacks: list[BackupChain] = []
     """Chains that end before the target."""
+    lossy: PreparedRecovery | None = None
     for owner, base in _usable_bases(catalog, timeline, target, problems):
+        needs_lossy = accepts_data_loss and lossy is None
         # An older base backup only helps if it replaces an object that is missing or invalid.
-        if fallbacks and not accepts_data_loss and not _is_after_gap(fallbacks[-1], base):
+        if fallbacks and not needs_lossy and not _is_after_gap(fallbacks[-1], base):
             continue
         chain = BackupChain(catalog, owner, base, scratch)
         try:
@@ -519,17 +521,20 @@ def prepare_recovery(
             chain.gap_reason or f"timeline {timeline.name} has no base backup that early"
         )
         fallbacks.append(chain)
-        if accepts_data_loss:
+        if needs_lossy:
             try:
                 chain.download_base(progress)
             except GapError as error:
                 problems.append(str(error))
                 continue
             lost = f"all changes after {describe_end(chain.last_header)} are lost"
-            return PreparedRecovery(
+            # A base backup at exactly the target revision comes last, and may lose nothing.
+            lossy = PreparedRecovery(
                 chain, recovery_point_at_end(chain.last_header), [*problems, lost]
             )
-    raise _unrestorable_error(catalog, timeline, problems, fallbacks)
+    if lossy is None:
+        raise _unrestorable_error(catalog, timeline, problems, fallbacks)
+    return lossy
 
 
 def _is_after_gap(broken: BackupChain, base: BaseBackup) -> bool:

@@ -100,4 +100,4 @@ class ArchiveStatus:
 
 
 def _milliseconds(seconds: float) -> int | None:
-    return None if seconds == inf else int(1000 * max(0.0, seconds))
+    return None if seconds == inf else int(1000 * seconds)

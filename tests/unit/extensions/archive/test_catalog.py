@@ -5,6 +5,7 @@ import shutil
 import tracemalloc
 from collections.abc import Callable
 from dataclasses import replace
+from datetime import datetime
 from pathlib import Path
 
 import pytest
@@ -12,18 +13,21 @@ import zstandard
 
 from rusd.extensions.archive import catalog, layout
 from rusd.extensions.archive.catalog import Catalog, find_last_segment
+from rusd.extensions.archive.check import ChainChecker
 from rusd.extensions.archive.codec import PLAINTEXT, ArchiveKey, Keyring
 from rusd.extensions.archive.envelope import sign_and_serialize
+from rusd.extensions.archive.errors import TargetError
 from rusd.extensions.archive.layout import list_segments, segment_object_name
 from rusd.extensions.archive.objectstore.connect import open_store
 from rusd.extensions.archive.objectstore.interface import ObjectInfo, ObjectStore
-from rusd.pb.archive_pb2 import Header
+from rusd.pb.archive_pb2 import Base, Header, Parent, Position
 from tests.support.archive.harness import (
     DAY_S,
     ArchiveHarness,
     shorten_archive_intervals,
     write_key_file,
 )
+from tests.support.archive.timeline_builder import TimelineBuilder
 from tests.unit.extensions.archive.test_leader import flip_bit
 
 
@@ -208,6 +212,7 @@ def test_plaintext_timeline_is_not_restored_with_a_key(
 def test_encrypted_archive_needs_its_key(sample: SampleArchive) -> None:
     assert "Pass its secret key with --archive-key-file" in sample.restore_error()
     assert "does not contain" in sample.restore_error(write_key_file(sample.root / "other"))
+    assert "all objects are authentic" in sample.run("verify", sample.key_flag).output
     result = sample.run("status")
     assert (result.exit_code, "not authenticated without the key" in result.output) == (0, True)
 
@@ -264,6 +269,8 @@ def test_unreadable_timeline_is_a_candidate(
     objects = [*store.scan(), ObjectInfo("20990101T000000Z-00000000/", 0, 0, "unreadable")]
     monkeypatch.setattr(store, "scan", lambda *_: iter(objects))
     assert len(Catalog(store, sample.keyring).candidate_timelines()) == 2
+    _, unreadable = layout.list_archive(store).values()
+    assert "may not read the directory 2099" in unreadable.unreadable_reason
 
 
 def test_restore_finds_segments_that_were_merged_after_the_listing(
@@ -280,3 +287,75 @@ def test_restore_finds_segments_that_were_merged_after_the_listing(
 
     monkeypatch.setattr(catalog, "list_archive", list_and_merge)
     assert sample.restored_value(sample.key_flag) == b"d"
+
+
+@pytest.mark.parametrize(
+    ("parent", "origin"),
+    [
+        (Parent(), "it has no parent timeline"),
+        (Parent(name="p", shared_revision=5, superseded_at=3), "continues p"),
+        (Parent(name="p"), "forked from p by a restore"),
+        (Parent(name="p", shared_revision=5), "forked from p at revision 5 by a restore"),
+    ],
+)
+def test_timeline_is_described_by_its_newest_valid_object(
+    tmp_path: Path, parent: Parent, origin: str
+) -> None:
+    def describe() -> str:
+        return built.catalog().describe_timeline(built.catalog().choose_timeline())
+
+    built = TimelineBuilder(tmp_path, parent=parent)
+    built.write_until(3, bases=[2])
+    for revision, paths in ((3, built.segments), (2, built.snapshots)):
+        end = (
+            f"log index {revision}0, revision {revision} ({datetime.fromtimestamp(10 * revision)})"
+        )
+        assert describe().startswith(f"ends at {end}; {origin}")
+        for path in paths.values():
+            path.write_bytes(b"")
+    assert describe() == "it is corrupt, or cannot be read with the given key"
+
+
+def test_missing_archive_or_timeline_is_named(built: TimelineBuilder) -> None:
+    with pytest.raises(TargetError, match="there is no timeline other"):
+        built.catalog().choose_timeline("other")
+    shutil.rmtree(built.root / built.name)
+    with pytest.raises(TargetError, match="there is no archive at this URL"):
+        built.catalog().choose_timeline()
+
+
+@pytest.mark.parametrize("disguise", ["forged names", "corruption", "newer format"])
+def test_parent_that_may_have_grown_is_a_candidate(built: TimelineBuilder, disguise: str) -> None:
+    TimelineBuilder(built.root, 2, Parent(name=built.name, superseded_at=1))
+    assert len(built.catalog().candidate_timelines()) == 1
+    built.write()
+    for path in list(built.root.glob(f"{built.name}/*/*")):
+        if disguise == "corruption":
+            path.write_bytes(b"")
+        elif disguise == "newer format":
+            path.rename(path.with_name(path.name.replace("v2-", "v3-")))
+    if disguise == "forged names":
+        for sequence in range(3, 20):
+            (built.root / segment_object_name(built.name, sequence, sequence)).touch()
+    assert len(built.catalog().candidate_timelines()) == 2
+
+
+def test_broken_chain_names_its_cause(built: TimelineBuilder) -> None:
+    built.write(start=Position(index=15))
+    failure = ChainChecker(built.name, Keyring()).check(built.store).failure
+    assert failure.endswith("follows a gap: the log entries 11 to 15 were not archived")
+    built.back_up(base=Base(segment_hash=b"another writer's"))
+    assert "another history" in ChainChecker(built.name, Keyring()).check(built.store).failure
+
+
+def test_gap_is_not_blamed_on_another_object(built: TimelineBuilder) -> None:
+    built.write_until(5)
+    built.segments[3].unlink()
+    built.segments[4].write_bytes(b"")
+    failure = ChainChecker(built.name, Keyring()).check(built.store).failure
+    assert failure == f"segment 3 of timeline {built.name} is missing"
+
+
+def test_first_segment_is_described_without_a_time() -> None:
+    header = Header(end=Position(index=3, revision=2))
+    assert catalog.describe_end(header) == "log index 3, revision 2"

@@ -78,3 +78,11 @@ def test_store_error_is_not_reported_as_corruption(key: ArchiveKey) -> None:
         compress_and_encrypt(BytesIO(_DATA), Failing(), key)
     with pytest.raises(StoreError, match="no space"):
         decrypt_and_decompress(BytesIO(encoded(key)), Failing(), key, len(_DATA))
+
+
+def test_content_in_another_format_is_an_invalid_object(key: ArchiveKey) -> None:
+    for content in b"neither age nor zstd", key.encrypt(b"not zstd"):
+        with pytest.raises(InvalidObjectError, match="failed"):
+            decompress(key.decrypt(content), 0)
+        with pytest.raises(InvalidObjectError, match="failed"):
+            decrypt_and_decompress(BytesIO(content), BytesIO(), key, 0)

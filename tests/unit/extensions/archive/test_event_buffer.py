@@ -14,6 +14,7 @@ from rusd.extensions.archive.event_buffer import EncodedEvents, EventBuffer, Sto
 from rusd.extensions.archive.event_encoding import encode_events
 from rusd.extensions.archive.payload import decode_events, events_prefix
 from rusd.mvcc.store import bulk_delete
+from rusd.mvcc.store.encoding import REVISION_STRUCT
 from rusd.mvcc.store.events import Record, read_records
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
 from tests.support.limits import limits_with_rules
@@ -56,6 +57,8 @@ STEPS = st.tuples(
 
 @example([(PUT_ALL_KEYS, ""), (BULK_DELETE_THEN_PUT, "")])
 @example([(PUT_ALL_KEYS, "flush"), (PutRequest(key=b"y"), ""), (BULK_DELETE_THEN_PUT, "")])
+@example([(PUT_ALL_KEYS, "flush"), (BULK_DELETE_THEN_PUT, "write"), (PUT_ALL_KEYS, "rollback")])
+@example([(PUT_ALL_KEYS, "write"), (BULK_DELETE_THEN_PUT, "rollback")])
 @given(st.lists(STEPS, min_size=10, max_size=30))
 def test_capture_has_every_written_event_once_and_in_order(script: list[Any]) -> None:
     with (
@@ -103,3 +106,16 @@ def test_capture_omits_revision_of_put_that_starts_next_revision() -> None:
         (chunk,) = captured
         assert isinstance(chunk, EncodedEvents)
         assert bytes(chunk.data) == encode_events([first]) + (keyspace.get(b"b") or b"")
+
+
+def test_full_buffer_is_flushed_and_reused() -> None:
+    captured: list[Any] = []
+    capture = EventBuffer(captured.append)
+    capture.flush()
+    for revision, size in enumerate((1, 4 << 20, 4 << 20, 5 << 20), 2):
+        capture.add_put(revision, REVISION_STRUCT.pack(revision, 0), bytes(size))
+        capture.commit()
+        assert len(captured) == revision - 2
+        if captured:
+            capture.recycle(captured[-1])
+    assert captured[2].buffer is captured[0].buffer

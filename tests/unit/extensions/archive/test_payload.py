@@ -76,3 +76,19 @@ def test_decoding_garbage_raises_only_invalid_object_error(data: bytes, is_frame
     for decode in (decode_changes, decode_events):
         with suppress(InvalidObjectError):
             list(decode(events_prefix(len(data)) + data if is_framed else data))
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        b"\x0a",
+        b"\x0a\x01",
+        b"\x12\x00",
+        b"\x0a\x01\xff",
+        encode_changes(Changes(entry_indexes=[1])),
+    ],
+    ids=["no size", "truncated", "other field", "not protobuf", "entry without a revision"],
+)
+def test_malformed_changes_are_rejected(data: bytes) -> None:
+    with pytest.raises(InvalidObjectError, match="is corrupt"):
+        list(decode_changes(data))

@@ -2,18 +2,35 @@
 
 import random
 import re
+from contextlib import nullcontext
 from dataclasses import replace
 
 import pytest
 
+from rusd.backup import schema
+from rusd.backup.reader import ProgressCallback
 from rusd.extensions.archive.catalog import read_base_backups
 from rusd.extensions.archive.codec import Keyring
+from rusd.extensions.archive.errors import ArchiveError, GapError, InvalidObjectError, TargetError
 from rusd.extensions.archive.layout import list_archive
 from rusd.extensions.archive.objectstore.connect import open_store
+from rusd.extensions.archive.restore import (
+    PreparedRecovery,
+    RecoveryPoint,
+    RecoveryTarget,
+    UncertainTimeError,
+    prepare_recovery,
+)
+from rusd.mvcc.store.encoding import REVISION_STRUCT, U64
+from rusd.mvcc.store.prefix_quotas import QUOTA_ROW_PREFIX
+from rusd.pb import archive_pb2 as pb
 from rusd.pb import rpc_pb2 as rpc
+from rusd.pb.quota_pb2 import PrefixQuota
 from rusd.statemachine.entry import RequestKind
+from rusd.statemachine.revision_authors import AUTHOR_ROW_PREFIX
 from tests.sim.state_oracle import RestorableState, state_of
 from tests.support.archive.harness import ArchiveHarness, findings_of, write_key_file
+from tests.support.archive.timeline_builder import TimelineBuilder, corrupt
 from tests.support.inprocess_member import RunningMember, running, until
 
 _RANGE_ALL = rpc.RangeRequest(key=b"\0", range_end=b"\0")
@@ -263,3 +280,192 @@ async def test_restore_rejects_a_time_that_both_clocks_skipped(archive: ArchiveH
         assert "time labels are" in findings_of(member)
     assert "a clock was wrong" in archive.restore_error(archive.at_flag(50))
     assert archive.restored_value() == b"later"
+
+
+def prepare(built: TimelineBuilder, *, is_lossy: bool = False, **target: int) -> PreparedRecovery:
+    catalog = built.catalog()
+    timeline = catalog.timelines[built.name]
+    return prepare_recovery(
+        catalog, timeline, RecoveryTarget(**target), built.root.parent, accepts_data_loss=is_lossy
+    )
+
+
+def restored_records(built: TimelineBuilder, **target: int) -> list[tuple[int, bool, bytes]]:
+    """Returns the revision, tombstone flag and value of each record, without the history."""
+    recovery = prepare(built, is_lossy=False, **target)
+    with recovery.chain.open(recovery.point, keeps_history=False) as backup:
+        return [
+            (REVISION_STRUCT.unpack(row)[0], is_tombstone, value)
+            for batch in backup.records(lambda _: None)
+            for row, is_tombstone, value in zip(*batch, strict=True)
+        ]
+
+
+def test_restore_downloads_only_what_its_target_needs(built: TimelineBuilder) -> None:
+    built.write_until(5, bases=[3])
+    for target, downloaded, point in (
+        ({}, [3, 4, 5], RecoveryPoint(50, 5, 50_000)),
+        ({"revision": 1}, [1], RecoveryPoint(10, 1, 10_000)),
+        ({"revision": 3}, [1, 2, 3], RecoveryPoint(30, 3, 30_000, is_whole_entry=False)),
+        ({"index": 29}, [1, 2, 3], RecoveryPoint(29, 2, 30_000)),
+        ({"index": 30}, [3], RecoveryPoint(30, 3, 30_000)),
+        ({"index": 40}, [3, 4], RecoveryPoint(40, 4, 40_000)),
+        # One more segment shows that the clock was not set back.
+        ({"time_ms": 20_001}, [1, 2, 3, 4], RecoveryPoint(20, 2, 20_000)),
+        ({"time_ms": 30_000}, [3], RecoveryPoint(30, 3, 30_000)),
+        ({"time_ms": 50_000}, [3, 4, 5], RecoveryPoint(50, 5, 50_000)),
+    ):
+        recovery = prepare(built, is_lossy=False, **target)
+        assert [each.sequence for each in recovery.chain.headers] == downloaded, target
+        assert (recovery.point, recovery.warnings) == (point, [])
+    for target in {"revision": 6}, {"index": 51}, {"time_ms": 50_001}:
+        with pytest.raises(TargetError, match="ends at log index 50,"):
+            prepare(built, is_lossy=True, **target)
+
+
+def test_restore_to_a_time_is_within_two_seconds_or_fails(built: TimelineBuilder) -> None:
+    built.write(complete_until=0)
+    first = pb.Changes(since=22_000, time=27_000, index=25, last=2)
+    built.write(changes=[first, pb.Changes(state=[pb.Row(index=26)])], since=27_000)
+    built.write(since=1, complete_until=0)
+    built.write(since=47_000, complete_until=0)
+    built.write(since=59_000, complete_until=0)
+    for time_ms, index in (24_000, 20), (27_000, 25), (32_000, 30), (60_000, 60):
+        assert prepare(built, time_ms=time_ms).point.index == index
+    for time_ms, choices in (24_001, [20, 25]), (32_001, [30, 40]), (49_001, [40, 50]):
+        with pytest.raises(UncertainTimeError) as raised:
+            prepare(built, time_ms=time_ms)
+        offer = r"--at-index (\d+) restores log index \1, revision \d \(19"
+        assert [*map(int, re.findall(offer, str(raised.value)))] == choices
+    built.write(since=1, complete_until=0)
+    with pytest.raises(UncertainTimeError, match=r"--at-index 70 .* is before it$"):
+        prepare(built, time_ms=70_000)
+
+
+@pytest.mark.parametrize("clock_ms", [19_999, 20_000, 23_000, 23_001])
+def test_restore_rejects_a_time_that_the_clock_returned_to(
+    built: TimelineBuilder, clock_ms: int
+) -> None:
+    built.write_until(3)
+    built.write(clock_time=clock_ms)
+    with pytest.raises(UncertainTimeError) if 20_000 <= clock_ms <= 23_000 else nullcontext():
+        assert prepare(built, time_ms=25_000).point.revision == 2
+
+
+def test_restore_names_what_it_skips_and_loses(built: TimelineBuilder) -> None:
+    built.write_until(8, bases=[2, 3, 4, 7])
+    built.segments[6].unlink()
+    gap = f"segment 6 of timeline {built.name} is missing"
+    assert prepare(built, revision=7).warnings == [f"{gap}; using other objects"]
+    for path in built.manifests[7], built.snapshots[4], built.manifests[1]:
+        corrupt(path)
+    with pytest.raises(GapError, match=f"{gap}; .*1.manifest .* revision 5 .* revision 8 "):
+        prepare(built)
+    recovery = prepare(built, is_lossy=True)
+    assert (recovery.chain.base.manifest.sequence, recovery.point.revision) == (3, 5)
+    expected = built.manifests[7].name, gap, built.snapshots[4].name, "changes after log index 50,"
+    for text, warning in zip(expected, dict.fromkeys(recovery.warnings), strict=True):
+        assert text in warning
+
+
+def test_restore_that_may_lose_data_does_so_only_if_it_must(built: TimelineBuilder) -> None:
+    built.write_until(4, bases=[4])
+    built.segments[3].unlink()
+    assert prepare(built, is_lossy=True, revision=4).point.revision == 4
+    corrupt(built.snapshots[4])
+    assert prepare(built, is_lossy=True, revision=4).point.revision == 2
+
+
+def test_restore_skips_a_base_backup_that_lacks_a_segment(built: TimelineBuilder) -> None:
+    built.write_until(4)
+    built.back_up(base=pb.Base(first_sequence=2))
+    built.segments[4].unlink()
+    assert prepare(built, is_lossy=True).point.revision == 3
+    assert sorted(path.name for path in built.root.parent.glob("tmp*/*")) == ["base", "segments"]
+
+
+def test_restore_uses_a_parent_timeline_only_if_it_is_superseded(built: TimelineBuilder) -> None:
+    built.write()
+    fork = TimelineBuilder(built.root, 5, pb.Parent(name=built.name))
+    fork.write_until(6, bases=[6])
+    with pytest.raises(TargetError, match=f"starts at log index 50,.* --timeline {built.name}"):
+        prepare(fork, revision=2)
+    for path in fork.manifests.values():
+        path.unlink()
+    with pytest.raises(TargetError, match="has no base backup yet"):
+        prepare(fork)
+    successor = TimelineBuilder(built.root, 7, pb.Parent(name=built.name, superseded_at=2))
+    assert prepare(successor, revision=2).point.revision == 2
+    successor.manifests[7].unlink()
+    with pytest.raises(GapError, match=r"no base backup that early.* log index 20,"):
+        prepare(successor)
+
+
+def test_restore_rejects_objects_that_contradict_their_headers(built: TimelineBuilder) -> None:
+    built.write(b"")
+    built.write()
+    with pytest.raises(InvalidObjectError, match="no log entry has created revision 2"):
+        prepare(built, revision=2)
+    with pytest.raises(InvalidObjectError, match="events after revision 1 are missing"):
+        restored_records(built)
+    for index in 19, 31:
+        built.back_up({schema.META: {schema.CONSISTENT_INDEX: U64.pack(index)}})
+        with pytest.raises(InvalidObjectError, match="does not belong to its segments"):
+            restored_records(built)
+
+
+def test_restore_checks_the_free_space_before_the_download(built: TimelineBuilder) -> None:
+    built.back_up(content=pb.Content(raw_size=10**18))
+    needed = 2 * 10**18 + built.snapshots[1].stat().st_size
+    with pytest.raises(ArchiveError, match=f"needs {needed:,} bytes"):
+        prepare(built)
+
+
+def test_restore_without_history_keeps_the_last_revision(built: TimelineBuilder) -> None:
+    built.write_until(3, bases=[2])
+    built.write(value=None)
+    assert restored_records(built, revision=1) == []
+    assert restored_records(built, revision=3) == [(3, False, built.kvs[3].SerializeToString())]
+    assert restored_records(built) == [(4, False, b"")]
+
+
+def test_restore_applies_changes_of_quotas_and_authors(built: TimelineBuilder) -> None:
+    added, kept, deleted = (
+        (QUOTA_ROW_PREFIX + prefix, PrefixQuota(prefix=prefix).SerializeToString())
+        for prefix in (b"a", b"b", b"c")
+    )
+    built.back_up({schema.QUOTAS: dict([kept, deleted])})
+    rows = [
+        pb.Row(name=added[0], value=added[1], index=20, next_revision=2),
+        pb.Row(name=deleted[0], index=20, next_revision=3),
+    ]
+    author = pb.Row(name=AUTHOR_ROW_PREFIX + U64.pack(2), value=b"ann", index=11)
+    built.write(changes=[pb.Changes(state=[author, *rows])])
+    for recovery, expected in (
+        (prepare(built, index=19), [kept, deleted]),
+        (prepare(built, revision=2), [added, kept, deleted]),
+        (prepare(built), [added, kept]),
+    ):
+        with recovery.chain.open(recovery.point) as backup:
+            assert [*backup.prefix_quota_rows()] == expected
+            assert (author.name, b"ann") in backup.extra_state_rows()
+
+
+def test_progress_approaches_its_total(built: TimelineBuilder) -> None:
+    bars: list[tuple[int, list[int]]] = []
+
+    def progress(_label: str, total: int) -> nullcontext[ProgressCallback]:
+        bars.append((total, steps := list[int]()))
+        return nullcontext(steps.append)
+
+    for revision in 2, 3, 4:
+        built.write(value=random.Random(0).randbytes(200_000))
+        if revision == 3:
+            built.back_up()
+    catalog = built.catalog()
+    recovery = prepare_recovery(
+        catalog, catalog.choose_timeline(), RecoveryTarget(), built.root.parent, progress
+    )
+    with recovery.chain.open(recovery.point) as backup, progress("", backup.size) as advance:
+        list(backup.records(advance))
+    assert [sum(steps) / total for total, steps in bars] == pytest.approx([1, 1, 1], abs=0.1)

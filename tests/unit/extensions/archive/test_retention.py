@@ -1,16 +1,22 @@
 """The guards that prevent retention and segment merging from destroying a backup."""
 
+from collections.abc import Callable
 from dataclasses import replace
+from math import inf
 
 import pytest
 
 from rusd.extensions.archive import leader, retention
+from rusd.extensions.archive.catalog import read_base_backups
 from rusd.extensions.archive.codec import Keyring
 from rusd.extensions.archive.errors import ArchiveError
 from rusd.extensions.archive.layout import list_archive
+from rusd.extensions.archive.limits import ArchiveLimits
 from rusd.extensions.archive.objectstore.connect import open_store
 from rusd.pb.rpc_pb2 import AuthRoleAddRequest
 from tests.support.archive.harness import DAY_S, ArchiveHarness, findings_of, report_of
+from tests.support.archive.testbed import ArchiveTestbed
+from tests.support.archive.timeline_builder import TimelineBuilder
 from tests.support.inprocess_member import until
 from tests.unit.extensions.archive.test_leader import flip_bit
 
@@ -219,3 +225,91 @@ async def test_merge_deletes_nothing_without_a_valid_replacement(
         group.pop(1).unlink()
     assert retention.merge_segments(store, Keyring(), listing, store.delete, archive.limits)
     assert all(path.exists() for path in group)
+
+
+def test_leader_reports_its_retention(bed: ArchiveTestbed) -> None:
+    bed.failing = "DELETE"
+    bed.boot(1, "--archive-keep=3s", "--archive-base-interval=6s")
+    bed.sleep(18)
+    assert bed.seen("warn the archive's retention failed (.*)") == ["error=unavailable"]
+    assert bed.intervals("LIST all")[1] == 3
+    assert set(bed.intervals("DELETE")) == {bed.limits.retry_interval_s}
+    bed.failing = ""
+    bed.wait_for_event("deleted old objects")
+    assert bed.seen("objects=(.*)") == bed.seen("DELETE (.*)")[-1:]
+    assert bed.report().since == bed.manifests()[0].time // 1000
+
+
+def test_base_backup_is_downloaded_only_if_it_replaces_something(built: TimelineBuilder) -> None:
+    listing = built.catalog().choose_timeline().listing
+    bases = read_base_backups(built.store, Keyring(), listing).valid
+    assert retention.expired_objects(listing, bases, inf, lambda _: pytest.fail("download")) == []
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        ("", "1-4 5-8 9 10 11 12 13 14"),
+        ("lost segment", "1 3-6 7-10 11 12 13 14"),
+        ("corrupt segment", "1 2 3 4 5-8 9 10 11 12 13 14"),
+        ("size limit", "1-2 3-4 5-6 7-8 9-10 11 12 13 14"),
+        ("failed deletion", "1-3 4-6 7-9 10 11 12 13 14"),
+    ],
+)
+def test_merge_takes_complete_groups_and_spares_the_newest_segments(
+    built: TimelineBuilder, monkeypatch: pytest.MonkeyPatch, change: str, expected: str
+) -> None:
+    def merge(delete: Callable[[list[str]], None], size: int = 4) -> int:
+        listing = list_archive(built.store)[built.name]
+        limits = ArchiveLimits(max_segments_per_merge=size, unmerged_segments=2)
+        return retention.merge_segments(built.store, Keyring(), listing, delete, limits)
+
+    built.write_until(14)
+    if change == "lost segment":
+        built.segments.pop(2).unlink()
+    elif change == "corrupt segment":
+        flip_bit(built.segments[2])
+    elif change == "size limit":
+        monkeypatch.setattr(retention, "_MAX_MERGED_BYTES", 2.3 * built.segments[9].stat().st_size)
+    elif change == "failed deletion":
+        merge(lambda _: None, size=3)
+    assert merge(built.store.delete) == sum(not path.exists() for path in built.segments.values())
+    spans = [sorted({x.first, x.last}) for x in list_archive(built.store)[built.name].segments]
+    assert " ".join("-".join(map(str, span)) for span in spans) == expected
+
+
+async def test_retention_resumes_ten_minutes_after_a_restart(archive: ArchiveHarness) -> None:
+    flags = "--archive-keep=2h", "--archive-base-interval=1h"
+    async with archive.run_member("data", *flags) as member:
+        await archive.wait_caught_up(member)
+        await archive.advance(member, 3700)
+    expired = archive.objects("*.manifest")[0]
+    archive.elapsed_s += 3 * 3600
+    async with archive.run_member("data", *flags) as member:
+        await archive.wait_caught_up(member)
+        await archive.advance(member, 400)
+        assert expired.exists()
+        await archive.advance(member, 200)
+        await until(lambda: not expired.exists(), "retention has resumed")
+
+
+def test_leader_counts_merged_objects_and_survives_an_emptied_store(bed: ArchiveTestbed) -> None:
+    bed.boot(max_segments_per_merge=2, unmerged_segments=1, check_interval_s=100)
+    bed.wait_for_event("deleted old objects")
+    assert sum(map(int, bed.seen("objects=(.*)"))) == sum(map(int, bed.seen("DELETE (.*)")))
+    bed.blocked = "PUT"
+    bed.sleep(1)
+    bed.store.objects.clear()
+    bed.sleep(bed.limits.retention_interval_s)
+    assert (bed.report().size, bed.report().since) == (0, 0)
+
+
+def test_retention_downloads_a_corrupt_base_backup_once(bed: ArchiveTestbed) -> None:
+    bed.boot(1, "--archive-keep=2s", "--archive-base-interval=4s", check_interval_s=100)
+    bed.wait_for_event("new base backup")
+    bed.blocked = "PUT .*bases/"
+    name = bed.names(".zst")[-1]
+    bed.store.put(name, bytes(bed.store.stat(name).size))
+    bed.events.clear()
+    bed.sleep(9)
+    assert (len(bed.seen(f"GET {name}")), len(bed.manifests())) == (1, 2)

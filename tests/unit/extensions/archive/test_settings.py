@@ -6,7 +6,7 @@ import pyrage
 import pytest
 
 from rusd.config import ConfigError
-from rusd.extensions.archive.settings import agreed_settings
+from rusd.extensions.archive.settings import agreed_settings, differing_flags
 from rusd.mvcc.store.backend import scan_prefix
 from rusd.mvcc.store.journal import JOURNAL_PREFIX
 from rusd.pb.archive_pb2 import Settings
@@ -82,3 +82,19 @@ async def test_invalid_archive_settings_prevent_startup(tmp_path: Path) -> None:
             async with running(tmp_path / "data", *flag.split()):
                 pass
         assert not (tmp_path / "data").exists()
+
+
+@pytest.mark.parametrize(
+    ("current", "flags", "names"),
+    [
+        (NONE, OFF, ""),
+        (NONE, Settings(key_id=b"1"), ""),
+        (A_KEY, NONE, ""),
+        (A_KEY, A_KEY, ""),
+        (A, OFF, "url"),
+        (A_KEY, A_NEW_KEY, "key-file"),
+        (A, Settings(url="s3://b", base_interval=1, verify=True), "url keep base-interval verify"),
+    ],
+)
+def test_differing_flags(current: Settings, flags: Settings, names: str) -> None:
+    assert differing_flags(current, flags) == [f"--archive-{name}" for name in names.split()]

@@ -1,13 +1,28 @@
 """A timeline is one history, and a restore never chooses between histories."""
 
 import shutil
+from math import inf
+from pathlib import Path
 
-from rusd.extensions.archive.context import ArchiveContext
-from rusd.extensions.archive.layout import segment_object_name
-from rusd.extensions.archive.takeover import matches_applied_log
+import pytest
+
+from rusd.extensions.archive.codec import Keyring
+from rusd.extensions.archive.context import ArchiveContext, StoreClient
+from rusd.extensions.archive.errors import ArchiveError
+from rusd.extensions.archive.layout import base_data_name, new_timeline_name, segment_object_name
+from rusd.extensions.archive.takeover import (
+    matches_applied_log,
+    new_timeline_reason,
+    take_over_archive,
+)
 from rusd.extensions.archive.writer import position_of
+from rusd.mvcc.store.limits import KeyspaceLimits
+from rusd.pb.archive_pb2 import Parent, Settings, Timeline
 from rusd.pb.rpc_pb2 import PutRequest
+from rusd.statemachine.archive import TIMELINE_ROW, ArchiveUpdate
+from tests.sim.archive import ARCHIVE_URL
 from tests.support.archive.harness import ArchiveHarness, findings_of, report_of, write_key_file
+from tests.support.archive.testbed import ArchiveTestbed
 from tests.support.inprocess_member import until
 
 
@@ -96,6 +111,7 @@ async def test_drill_at_the_same_url_does_not_replace_production(archive: Archiv
     async with archive.run_member(archive.restore()) as drill:
         await archive.put(drill, b"drill")
     assert_ambiguous(archive, {production: b"shared", drill.archiver.timeline: b"drill"})
+    assert f"forked from {production} at revision 2" in archive.restore_error()
 
 
 async def test_forced_copy_does_not_replace_production(archive: ArchiveHarness) -> None:
@@ -216,3 +232,120 @@ async def test_forged_objects_cannot_force_unlimited_new_timelines(archive: Arch
         await until(forge_until_it_pauses, "it stops starting timelines")
         assert len(timelines) == 3
         await member.archiver.cancel()
+
+
+def test_rollback_is_detected_beyond_the_journal(bed: ArchiveTestbed) -> None:
+    bed.keyspace_limits = KeyspaceLimits(journal_entries=4, journal_step_entries=2)
+    (member,) = bed.boot()
+    disk = bed.save_disk("m1")
+    bed.put()
+    bed.wait_caught_up()
+    old = bed.report().timeline
+    bed.load_disk("m1", disk)
+    bed.blocked = "LIST"
+    bed.restart(member)
+    for _ in range(10):
+        bed.put()
+    bed.blocked = ""
+    bed.wait_for_event("new timeline .* rolled back or cloned")
+    bed.wait_caught_up()
+    assert bed.segments()[-1].header.parent == Parent(name=old)
+    assert not bed.seen("has a gap")
+
+
+def test_new_timeline_continues_from_a_segment_before_the_base_backup(bed: ArchiveTestbed) -> None:
+    (member,) = bed.boot()
+    (base,) = bed.manifests()
+    last = base.base.first_sequence - 1
+    bed.store.delete(bed.names()[last:])
+    bed.restart(member)
+    bed.wait_caught_up()
+    expected = Parent(name=base.timeline, shared_revision=1, superseded_at=last)
+    assert bed.segments()[-1].header.parent == expected
+
+
+def test_new_key_starts_a_timeline_without_the_old_key(bed: ArchiveTestbed, tmp_path: Path) -> None:
+    (member,) = bed.boot(1, write_key_file(tmp_path / "old"))
+    bed.restart(member, write_key_file(tmp_path / "new"))
+    bed.wait_caught_up()
+    assert bed.seen("new timeline .* because (.*) timeline=") == ["the archive's key has changed"]
+
+
+def test_deposed_leader_does_not_take_over(bed: ArchiveTestbed) -> None:
+    _, follower = bed.boot(2)
+    context = bed.context(follower)
+    client = StoreClient(context, ARCHIVE_URL, may_create=False)
+    takeover = take_over_archive(context, client, Settings(url=ARCHIVE_URL), Keyring())
+    with pytest.raises(ArchiveError, match="the leader has changed"):
+        bed.execute(takeover, follower)
+
+
+def test_takeover_starts_over_if_the_timeline_is_replaced(bed: ArchiveTestbed) -> None:
+    (member,) = bed.boot()
+    bed.blocked = "LIST"
+    bed.restart(member)
+    bed.sleep(1)
+    context = bed.context()
+    old = context.replicated_state.values[TIMELINE_ROW]
+    new = Timeline.FromString(old)
+    new.name = new_timeline_name(0, 0)
+    bed.execute(context.update_row(ArchiveUpdate(TIMELINE_ROW, old, new.SerializeToString())))
+    with pytest.raises(ArchiveError, match="did not commit"):
+        bed.execute(context.update_row(ArchiveUpdate(TIMELINE_ROW, old, b"")))
+    bed.events.clear()
+    bed.blocked = ""
+    bed.wait_caught_up()
+    assert set(bed.seen("PUT (.*?)/")) == {new.name}
+
+
+def test_takeover_waits_until_committed_entries_are_applied(bed: ArchiveTestbed) -> None:
+    (member,) = bed.boot()
+    bed.blocked = "LIST"
+    bed.restart(member)
+    member.machine.disk.backend_stalled_until = inf
+    bed.write("m1")
+    bed.sleep(1)
+    bed.events.clear()
+    bed.blocked = ""
+    bed.wait_for_event("archiving is failing reason=ReadTimeoutError")
+    assert not bed.seen("PUT")
+
+
+@pytest.mark.parametrize("is_corrupt", [False, True])
+def test_new_timeline_names_the_operators_change_as_its_reason(
+    bed: ArchiveTestbed, is_corrupt: bool
+) -> None:
+    (member,) = bed.boot()
+    disk = bed.save_disk("m1")
+    bed.put()
+    bed.wait_caught_up()
+    if is_corrupt:
+        bed.forge_segment()
+    bed.load_disk("m1", disk)
+    bed.restart(member, "--archive-url=file:///other")
+    bed.wait_for_event("new timeline .* because the archive's URL has changed", 3)
+    restored = Timeline(parent=Parent(name="old"))
+    assert new_timeline_reason(bed.context(), restored, Settings()) == "the cluster was restored"
+
+
+def test_plaintext_timeline_continues_but_does_not_start_beside_an_encrypted_one(
+    bed: ArchiveTestbed,
+) -> None:
+    (member,) = bed.boot()
+    bed.store.put(base_data_name(new_timeline_name(0, 0), 1, 1, is_encrypted=True), b"")
+    bed.restart(member)
+    bed.wait_caught_up()
+    bed.forge_segment()
+    bed.wait_for_event("archiving is failing .* this cluster has no key")
+    bed.store.delete([name for name in bed.names("") if not name.endswith(".age")])
+    bed.sleep(3)
+    assert not bed.names()
+
+
+def test_position_beyond_the_applied_log_does_not_match(bed: ArchiveTestbed) -> None:
+    """A VM snapshot with memory is behind the archive, and has the same epoch."""
+    bed.boot()
+    end = bed.segments()[-1].header.end
+    assert matches_applied_log(bed.context(), end)
+    end.index += 1
+    assert not matches_applied_log(bed.context(), end)

@@ -14,7 +14,7 @@ from rusd.pb.rpc_pb2 import (
     PutRequest,
 )
 from rusd.statemachine.entry import RequestKind
-from rusd.wire.grpc import Status
+from rusd.wire.grpc import Code, Status
 from rusd.wire.service import UnaryMethod
 from tests.support.archive.harness import ArchiveHarness
 from tests.support.inprocess_member import RunningMember, running, unary_call
@@ -87,12 +87,15 @@ async def assert_queries_use_current_permissions(users: AuthUsers) -> None:
     """
     methods = {each.path.split("/")[-1]: each for each in users.member.services.methods}
 
-    async def is_permitted(user: str | None, name: str, request: Any) -> bool:
+    async def call(user: str | None, name: str, request: Any) -> Any:
         caller = IdentifiedClient(users.identity(user))
         method = methods[name]
         assert isinstance(method, UnaryMethod)
         method.handle([unary_call(caller, 1, request)])
-        response = await caller.wait_response()
+        return await caller.wait_response()
+
+    async def is_permitted(user: str | None, name: str, request: Any) -> bool:
+        response = await call(user, name, request)
         expected_error = errors.USER_EMPTY if user is None else errors.PERMISSION_DENIED
         assert isinstance(response, bytes) or response == expected_error
         return isinstance(response, bytes)
@@ -113,6 +116,11 @@ async def assert_queries_use_current_permissions(users: AuthUsers) -> None:
             )
         history = pb.ArchivedHistoryRequest(key=b"pq")
         assert await is_permitted(user, "ArchivedHistory", history) is (user == "root")
+    response = await call("root", "ArchivedHistory", pb.ArchivedHistoryRequest(key=b"a"))
+    assert [each.user for each in pb.HistoryResponse.FromString(response).revisions] == ["root"]
+    assert await call("root", "ArchivedHistory", pb.ArchivedHistoryRequest()) == errors.EMPTY_KEY
+    future = pb.KeysAtRequest(key=b"a", at=pb.HistoryPoint(revision=999))
+    assert (await call("root", "KeysAt", future)).code == Code.FAILED_PRECONDITION
     query = QueryClient.query
 
     async def slow(client: QueryClient, kind: int, request: bytes, revision: int) -> bytes:

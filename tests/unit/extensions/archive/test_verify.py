@@ -2,11 +2,13 @@
 
 from collections.abc import Iterator
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from rusd.extensions.archive.restore import PointInTimeBackup
+from rusd.extensions.archive.verify import main
 from rusd.pb import rpc_pb2 as rpc
 from tests.support.archive.harness import HOUR_S, ArchiveHarness
 from tests.support.inprocess_member import RunningMember, until
@@ -26,6 +28,7 @@ async def test_verify_reports_the_verified_revisions(archive: ArchiveHarness) ->
     assert result.exit_code == 0
     assert f"Verified revisions 1 to {revision} of timeline" in result.output
     assert "1 keys, 1 leases" in result.output
+    assert "all objects are intact (not authenticated: no key)" in result.output
 
 
 @pytest.mark.parametrize(
@@ -79,3 +82,10 @@ async def test_verify_fails_if_the_restore_omits_something(
     monkeypatch.setattr(PointInTimeBackup, part, original)
     assert archive.run("verify").exit_code == 0
     assert archive.restored_value() == b"v"
+
+
+def test_verify_worker_reports_a_failure(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(tmp_path.as_uri(), "", "", str(tmp_path)) == 1
+    assert capsys.readouterr().out == "there is no archive at this URL\n"

@@ -74,6 +74,12 @@ def test_content_is_synced_before_its_name(
     store.create("b/1", b"1")
     file, top, parent = ((root / name).stat().st_ino for name in ("b/1", "", "b"))
     assert synced == [(file, False), (top, False), (parent, True)]
+    store.delete(["b/1"])
+    assert synced[3:] == [(parent, False)]
+    sizes = []
+    monkeypatch.setattr(syscalls, "sync", lambda fd: sizes.append(os.fstat(fd).st_size))
+    store.create("c", b"123")
+    assert sizes[0] == 3
 
 
 def test_create_without_hard_links(
@@ -106,6 +112,7 @@ def test_only_stale_temporary_files_are_removed(store: ObjectStore, root: Path) 
         (root / name).touch()
     for name in (".rusd-tmp-stale", "foreign"):
         os.utime(root / name, (0, 0))
+    os.utime(root / ".rusd-tmp-live", (0, root.stat().st_mtime - 1800))
     assert names(store) == ["a/1", "foreign"]
     with suppress(KeyError), store.writer("b/1") as writer:
         writer.write(b"1")
@@ -116,10 +123,11 @@ def test_only_stale_temporary_files_are_removed(store: ObjectStore, root: Path) 
 def test_special_files_and_links_are_not_objects(store: ObjectStore, root: Path) -> None:
     (outside := root.parent / "outside").write_text("private")
     os.mkfifo(root / "fifo")
+    (root / "invalid\nname").touch()
     for name, target in (("loop", "loop"), ("up", ".."), ("link", outside), ("dev", "/dev/zero")):
         (root / name).symlink_to(target)
     assert names(store) == ["a/1"]
-    for name in ("fifo", "loop", "loop/x", "up/outside", "link", "dev", "a"):
+    for name in ("fifo", "fifo/x", "loop", "loop/x", "up/outside", "link", "dev", "a"):
         with pytest.raises(ObjectNotFoundError), store.reader(name):
             pass
     with pytest.raises(StoreError):
@@ -150,12 +158,33 @@ def test_unreadable_directory_fails_only_scans_with_a_prefix(
     for prefix in ("private/", "b/"):
         with pytest.raises(StoreError, match="Permission denied"):
             names(store, prefix)
+    monkeypatch.setattr(os, "open", fail_with(errno.EACCES))
+    with pytest.raises(StoreError, match="Permission denied"):
+        names(store)
+    monkeypatch.undo()
 
 
 def test_delete_removes_empty_directories_but_not_the_root(store: ObjectStore, root: Path) -> None:
     store.create("a/b/c/1", b"")
     store.delete(["a/1", "a/b/c/1"])
+    assert names(store, "a/") == []
     assert os.listdir(root) == []
+
+
+def test_create_survives_the_removal_of_its_empty_directory(
+    store: ObjectStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def delete_and_link(*arguments: Any, **options: Any) -> None:
+        monkeypatch.undo()
+        store.delete(["a/1"])
+        os.link(*arguments, **options)
+
+    monkeypatch.setattr(os, "link", delete_and_link)
+    store.create("a/2", b"")
+    assert names(store) == ["a/2"]
+    monkeypatch.setattr(os, "link", fail_with(errno.ENOENT))
+    with pytest.raises(StoreError, match="No such file"):
+        store.create("a/3", b"")
 
 
 def test_read_only_file_system_names_the_systemd_setting(
@@ -186,3 +215,11 @@ def test_close_releases_a_call_on_a_hung_mount(
             assert "closed" in str(call.exception(60))
         finally:
             released.set()
+
+
+def test_listing_starts_within_a_directory_and_closes_its_files(store: ObjectStore) -> None:
+    store.create("a/2", b"")
+    descriptors = len(os.listdir("/dev/fd"))
+    for _ in range(20):
+        assert [each.name for each in store.scan("", "a/1")] == ["a/2"]
+    assert len(os.listdir("/dev/fd")) < descriptors + 20

@@ -42,10 +42,11 @@ def test_url_is_parsed(url: str, expected: StoreLocation) -> None:
         *("s3://id:hidden@bucket/a", "s3://id:hidden/x@bucket", "az://c/a?sig=hidden"),
         *("file://hidden/a", "file:hidden", "/hidden", "ftp://hidden/a", "s3:///hidden"),
         *("s3://bucket/a//hidden", "s3://bucket/../hidden", "s3://hidden\n", "file:///hidden%00"),
+        *("s3://bucket/a#hidden", "file:///hidden "),
     ],
 )
 def test_bad_url_is_rejected_without_echo(url: str) -> None:
-    with pytest.raises(StoreError, match="the archive URL") as raised:
+    with pytest.raises(StoreError, match="password" if "@" in url else "the archive URL") as raised:
         check_settings(url)
     assert "hidden" not in str(raised.value)
 
@@ -58,6 +59,8 @@ def test_bad_url_is_rejected_without_echo(url: str) -> None:
         ("s3", "AWS_ENDPOINT_URL_S3", "https://id:hidden@host", {}),
         ("s3", "AWS_ACCESS_KEY_ID", "hidden\nid", _KEYS),
         ("s3", "AWS_SECRET_ACCESS_KEY", "", _KEYS),
+        ("s3", "AWS_ACCESS_KEY_ID", "", _KEYS),
+        ("s3", "AWS_SECRET_ACCESS_KEY", "hidden\nkey", _KEYS),
         ("s3", "AWS_SESSION_TOKEN", "hidden é", _KEYS),
         ("s3", "AWS_REGION", "eu west", {}),
         ("s3", "AWS_PROFILE", "unknown", {}),
@@ -79,6 +82,22 @@ def test_bad_setting_is_named(
     with pytest.raises(StoreError, match=name) as raised:
         check_settings(f"{scheme}://bucket/a")
     assert "hidden" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    "name", ["s3=\n addressing_style", "aws_access_key_id", "aws_secret_access_key"]
+)
+def test_bad_profile_is_rejected(tmp_path: Path, name: str) -> None:
+    (tmp_path / ".aws").mkdir()
+    (tmp_path / ".aws/config").write_text(f"[default]\n{name}=x\n")
+    with pytest.raises(StoreError, match="in the AWS profile"):
+        check_settings("s3://bucket")
+
+
+def test_malformed_service_account_is_not_quoted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GOOGLE_SERVICE_ACCOUNT_KEY", '"hidden key"')
+    with pytest.raises(StoreError, match=r"string \*\*\*, .*check the GOOGLE_\* variables"):
+        check_settings("gs://bucket")
 
 
 def test_malformed_credentials_file_is_not_quoted(tmp_path: Path) -> None:
@@ -107,5 +126,6 @@ for url in ("s3://bucket", "gs://bucket"):
 
 def test_parts_grow_to_fit_the_largest_s3_object() -> None:
     sizes = [part_bytes(parts) for parts in range(10_000)]
+    assert len(set(sizes[:5000])) == 1, "some stores require parts of equal size"
     assert sum(sizes) > 3 << 40
     assert 5 << 20 <= min(sizes) <= max(sizes) <= 5 << 30
