@@ -372,7 +372,7 @@ class PeerConnection(asyncio.Protocol):
         """Writes queued frames until the queue is empty or the transport's buffer is full."""
         queue = self._send_queue
         transport = self._transport
-        if transport is None or not queue:
+        if transport is None:
             return
         while queue and not self._write_paused:
             if self._queued_bytes <= _MAX_COALESCED_BYTES:

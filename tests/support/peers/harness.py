@@ -71,6 +71,7 @@ class Node:
         limits: PeerLimits = FAST_LIMITS,
         tls: TlsConfig | None = None,
         source: str = "",
+        **transport_options: Any,
     ) -> None:
         self.member = member
         self.received: list[Message] = []
@@ -92,8 +93,8 @@ class Node:
             on_connect=self.connected.append,
             on_end=self.exited.append,
             limits=limits,
-            secure=dialing,
             source=source,
+            **({"secure": dialing} | transport_options),
         )
 
     def _receive(self, messages: Sequence[Message]) -> None:

@@ -2,13 +2,20 @@
 
 import asyncio
 from dataclasses import replace
-from time import monotonic
+from time import monotonic, sleep
 
-from rusd.peers.budgets import LoopTimeBudget, TokenBucket
+from rusd.peers.budgets import (
+    PEER_FRAME_TIME_S,
+    FrameScheduler,
+    LoopTimeBudget,
+    ReceiveMemoryBudget,
+    TokenBucket,
+)
 from rusd.peers.connection import PeerConnection
 from rusd.peers.limits import PeerLimits
 from rusd.peers.protocol import ConnectionType, Hello, encode_hello, encode_message
 from rusd.raft.message import Entry, Message, MessageKind
+from tests.support.node.virtual_time import in_virtual_time, sleep_until
 from tests.support.peers.harness import (
     CLUSTER_ID,
     FAST_LIMITS,
@@ -171,3 +178,55 @@ def test_token_bucket_allows_burst_then_steady_rate() -> None:
     assert [rate.take(100.0) for _ in range(5)] == [True, True, True, False, False]
     assert [rate.take(100.6) for _ in range(2)] == [True, False]
     assert [rate.take(200.0) for _ in range(4)] == [True, True, True, False]
+
+
+class PausedConnection:
+    resumptions = 0
+
+    def process_frames(self) -> None:
+        self.resumptions += 1
+
+
+@in_virtual_time
+async def test_receive_budget_resumes_the_oldest_message_or_all_that_fit() -> None:
+    budget = ReceiveMemoryBudget(100, 1000)
+    a, b, c, d, e = connections = [PausedConnection() for _ in range(5)]
+    assert all(budget.record_received(*each) for each in ((a, 30), (a, 60), (b, 40), (a, 200)))
+    assert not any(budget.record_received(each, 50) for each in (b, c, d, e))
+    for released, resumed in ((e, []), (a, [b]), (b, [b, c, d]), (c, [b, c, d])):
+        budget.release(released)
+        await asyncio.sleep(0)
+        assert [each for each in connections for _ in range(each.resumptions)] == resumed
+
+
+@in_virtual_time
+async def test_oldest_message_gets_the_timeout_and_one_second_per_mib_while_others_wait() -> None:
+    budget = ReceiveMemoryBudget(100, 1000)
+    a, b, c, d = connections = [PausedConnection() for _ in range(4)]
+
+    async def too_slow_at(time: float) -> list[PausedConnection]:
+        await sleep_until(time)
+        return [each for each in connections if budget.is_too_slow(each, 2 << 20, 5.0)]
+
+    for time, each in enumerate(connections, 10):
+        await sleep_until(time)
+        budget.record_received(each, 200)
+    budget.release(d)
+    for oldest, since in ((a, 10), (b, 18)):
+        assert await too_slow_at(since + 7) == []
+        assert await too_slow_at(since + 8) == [oldest]
+        budget.release(oldest)
+    assert c not in await too_slow_at(100)
+
+
+async def test_frame_time_runs_out_and_is_renewed() -> None:
+    scheduler = FrameScheduler()
+
+    def runs_out() -> bool:  # not if the machine stalls into the next accounting period
+        scheduler.has_time()
+        sleep(PEER_FRAME_TIME_S)
+        scheduler.charge_time()
+        return not scheduler.has_time()
+
+    await eventually(runs_out)
+    await eventually(scheduler.has_time)

@@ -166,6 +166,14 @@ def test_frame_reader_rejects_oversized_frame_from_header() -> None:
         list(reader.frames())
 
 
+def test_frame_reader_stops_when_its_time_is_up_and_continues_later() -> None:
+    reader = FrameReader(100)
+    reader.feed(1000 * protocol.encode_peer_frame(1, bytes(100)))
+    first = len(list(reader.frames(1e-6)))
+    assert 0 < first < 1000
+    assert len(list(reader.frames(3600.0))) == 1000 - first
+
+
 def test_frame_reader_reassembles_large_frame_in_linear_time() -> None:
     # Joining after every chunk would copy 128 GiB, and the test would time out.
     size = 64 << 20

@@ -140,6 +140,16 @@ async def test_public_rpc_requires_client_certificate(certs: CertificateDirector
         )
 
 
+async def test_member_with_certificates_dials_an_http_url_without_tls(
+    certs: CertificateDirectory,
+) -> None:
+    one = Node(1)
+    one.peers.register_rpc_handler(PeerMethod.PROBE, echo, public=True)
+    dialer = create_dialer(tls_config(certs))
+    async with listening(one):
+        assert await call_as_non_member([one.url], PeerMethod.PROBE, b"x", TIMEOUT_S, dialer)
+
+
 @pytest.mark.parametrize("asks", [True, False])
 async def test_verified_certificate_lifts_unknown_member_size_limit(
     asks: bool, certs: CertificateDirectory

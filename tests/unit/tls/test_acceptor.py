@@ -10,6 +10,7 @@ from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from itertools import count, pairwise
 from pathlib import Path
+from subprocess import DEVNULL, PIPE
 from typing import Any, cast
 
 import pytest
@@ -26,6 +27,7 @@ from tests.support.files import count_readable
 from tests.support.gc_cycles import find_cyclic_garbage
 from tests.support.heap import allocated_bytes
 from tests.support.inprocess_member import until
+from tests.support.requirements import require_program
 from tests.support.tls.certificates import (
     TIMEOUT_S,
     CapturedLog,
@@ -167,8 +169,11 @@ async def test_transport_reports_buffer_size_and_pauses_writer(
 
     async with listening(certs.peer_config(), logs) as listener:
         reader = await listener.connect(client := Slow())
+        assert reader.transport.is_reading()
         reader.transport.pause_reading()
+        assert not reader.transport.is_reading()
         client.transport.set_write_buffer_limits(1 << 20, 1 << 18)
+        assert client.transport.get_write_buffer_limits() == (1 << 18, 1 << 20)
         client.transport.write(bytes(32 << 20))
         assert client.transport.get_write_buffer_size() > 16 << 20
         await until(lambda: client.events == ["pause"])
@@ -191,7 +196,8 @@ async def test_transport_supports_half_close(
 
     async with listening(certs.peer_config(), logs, protocol=Farewell) as listener:
         other = await listener.connect(client := Collector())
-        client.transport.write(b"hello")
+        client.transport.writelines([b"hel", b"lo"])
+        assert client.transport.can_write_eof()
         client.transport.write_eof()
         client.transport.write(b"nothing more")
         await client.lost.wait()
@@ -211,6 +217,7 @@ async def test_corrupt_record_closes_connection_with_error(
             "tls: record layer failure",  # since OpenSSL 3.2
         )
         await client.lost.wait()
+        assert str(client.error).startswith("remote error: tls: ")
 
 
 async def is_rejected(listener: TlsListener, context: ssl.SSLContext) -> bool:
@@ -472,6 +479,17 @@ async def test_dialer_reports_plaintext_server(
     server.close()
 
 
+@pytest.mark.medium
+async def test_dialer_reports_silent_server_and_invalid_name(certs: CertificateDirectory) -> None:
+    dialer = create_dialer(certs.peer_config())
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        port = silent.getsockname()[1]
+        with pytest.raises(TimeoutError, match=f"dial 127.0.0.1:{port}: .*i/o timeout"):
+            await dialer.connect("127.0.0.1", port, Echo(), timeout_s=0.1)
+        with pytest.raises(OSError, match=f"dial 127.0.0.1:{port}: "):
+            await dialer.connect(".invalid", port, Echo(), "127.0.0.1")
+
+
 async def test_dialer_reloads_changed_certificate(
     certs: CertificateDirectory, logs: CapturedLog
 ) -> None:
@@ -508,6 +526,7 @@ async def test_transport_hands_connection_to_thread_and_back(
             while len(received) < len(content):
                 received += buffer[: blocking.recv_into(buffer)]
             done.join()
+            assert blocking.sendmsg([b"ab", b"c"]) == 3
             blocking.close()
             return bytes(received)
 
@@ -518,7 +537,7 @@ async def test_transport_hands_connection_to_thread_and_back(
         await other.lost.wait()
 
 
-@pytest.mark.parametrize("end", ["close", "abort", "silence"])
+@pytest.mark.parametrize("end", ["close", "abort", "silence", "shutdown"])
 async def test_blocking_socket_sees_close_abort_and_timeout(
     certs: CertificateDirectory, logs: CapturedLog, end: str
 ) -> None:
@@ -532,10 +551,15 @@ async def test_blocking_socket_sees_close_abort_and_timeout(
         if end == "silence":
             with pytest.raises(TimeoutError):
                 await reading
+        elif end == "shutdown":
+            blocking.shutdown(socket.SHUT_RD)
+            assert await reading == 0
         else:
             getattr(other.transport, end)()
             assert await reading == 0
         blocking.close()
+        with pytest.raises(OSError, match="Bad file descriptor"):
+            blocking.shutdown(socket.SHUT_RD)
         client.transport.abort()
 
 
@@ -616,3 +640,57 @@ async def test_tls_connection_keeps_no_buffer_after_a_large_message(
         for client in (first, *others):
             client.transport.close()
     assert bytes_per_end < 120_000
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("ending", ["completes", "closes", "cancelled"])
+def test_dialer_hands_over_only_an_open_connection(
+    certs: CertificateDirectory, monkeypatch: pytest.MonkeyPatch, ending: str
+) -> None:
+    async def dial() -> None:
+        loop = asyncio.get_running_loop()
+        dialing = asyncio.create_task(create_dialer(config).connect("./socket", 0, client))
+        with (await loop.sock_accept(server))[0] as accepted:
+            incoming = ssl.MemoryBIO()
+            outgoing = ssl.MemoryBIO()
+            incoming.write(await loop.sock_recv(accepted, 1 << 16))
+            with suppress(ssl.SSLWantReadError):
+                server_context(config).wrap_bio(incoming, outgoing, server_side=True).do_handshake()
+            if ending == "cancelled":
+                loop.call_later(0.01, dialing.cancel)
+                assert await loop.sock_recv(accepted, 1) == b""
+                return
+            accepted.sendall(outgoing.read())
+            if ending == "closes":  # so that sending the last handshake message fails
+                accepted.close()
+                with pytest.raises(ConnectionResetError, match="closed by the remote peer"):
+                    await dialing
+            else:
+                await dialing
+                client.transport.abort()
+
+    config = certs.peer_config()
+    client = Collector()
+    monkeypatch.chdir(certs.directory)
+    with socket.create_server("socket", family=socket.AF_UNIX) as server:
+        server.settimeout(0)
+        asyncio.run(asyncio.wait_for(dial(), TIMEOUT_S))
+    assert hasattr(client, "transport") == (ending == "completes")
+
+
+@pytest.mark.slow
+async def test_renegotiation_gets_its_alert_on_an_idle_connection(
+    certs: CertificateDirectory, logs: CapturedLog
+) -> None:
+    command = require_program("openssl"), "s_client", "-tls1_2", "-connect"
+    async with listening(certs.client_config(), logs) as listener:
+        client = await asyncio.create_subprocess_exec(
+            *command, f"127.0.0.1:{listener.port}", stdin=PIPE, stdout=DEVNULL, stderr=PIPE
+        )
+        assert client.stdin is not None
+        client.stdin.write(b"R\n")
+        try:
+            await asyncio.wait_for(client.wait(), TIMEOUT_S)
+        finally:
+            client.stdin.close()
+        assert b"no renegotiation" in (await client.communicate())[1]

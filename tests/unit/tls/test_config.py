@@ -23,6 +23,7 @@ PAIR = ("--cert-file=c", "--key-file=k")
     [
         (["--listen-metrics-urls=https://127.0.0.1:1"], "must be provided for metrics secure url"),
         ((*HTTPS, "--key-file=k"), "KeyFile and CertFile must both be present[key: k, cert: ]"),
+        (["--auto-tls", "--self-signed-cert-validity=0"], "selfSignedCertValidity is invalid"),
         (["--peer-auto-tls", "--self-signed-cert-validity=0"], "selfSignedCertValidity is invalid"),
     ],
 )
@@ -39,6 +40,8 @@ def test_invalid_tls_flags_fail_with_etcd_messages(flags: list[str], text: str) 
     [
         [*HTTPS, *PAIR, "--auto-tls", "--self-signed-cert-validity=0"],
         ["--cipher-suites=TLS_RSA_WITH_AES_128_CBC_SHA"],
+        ["--cipher-suites=TLS_AES_128_GCM_SHA256"],
+        ["--self-signed-cert-validity=0"],
     ],
 )
 def test_ineffective_tls_flags_are_accepted(flags: list[str]) -> None:
@@ -61,6 +64,9 @@ def test_plaintext_url_with_tls_flags_produces_warnings() -> None:
     assert [url for _, url in notices] == 2 * ["http://localhost:2379"]
     assert "ignoring key and cert files" in notices[0][0]
     assert "--client-cert-auth is enabled; ignoring" in notices[1][0]
+    config = load(["--peer-client-cert-auth"], {})
+    ((warning, _),) = plaintext_url_warnings(peer_tls_config(config), config.listen_peer_urls)
+    assert "--peer-client-cert-auth is enabled; ignoring" in warning
 
 
 def test_cipher_suites_are_translated_to_openssl_names() -> None:

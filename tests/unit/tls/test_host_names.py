@@ -1,6 +1,7 @@
 """Each kind of outbound connection verifies the host name before it sends any data."""
 
 import asyncio
+import re
 import socket
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext, suppress
@@ -46,6 +47,7 @@ async def dial_as_tool(certs: CertificateDirectory, host: str, port: int) -> Non
         (["*.0.0.1"], "127.0.0.1", False),
         (["m1.etcd\0.other"], "m1.etcd", False),
         ([], "m1.etcd", False),
+        (["m1.etcd", "10.0.0.1"], "10.0.0.2", False),
     ],
 )
 async def test_data_is_sent_only_to_a_valid_name(
@@ -63,6 +65,7 @@ async def test_data_is_sent_only_to_a_valid_name(
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.settimeout(TIMEOUT_S)
         received = asyncio.get_running_loop().run_in_executor(None, receive)
-        with nullcontext() if is_valid else pytest.raises(OSError, match="is valid for"):
+        error = re.escape(f"is valid for {', '.join(names) or 'no names'}, not {host}")
+        with nullcontext() if is_valid else pytest.raises(OSError, match=error):
             await dial(certs, host, server.getsockname()[1])
         assert await received == (b"secret" if is_valid else b"")

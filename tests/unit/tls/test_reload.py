@@ -11,6 +11,7 @@ from cryptography.hazmat.primitives.serialization import (
     PrivateFormat,
 )
 
+from rusd.tls import reload
 from rusd.tls.errors import TlsError
 from rusd.tls.reload import FileReloader, check_key_pair, read_certificates, read_crl
 from tests.support.members import wait_for
@@ -173,3 +174,24 @@ def test_reloader_retries_after_a_failure_that_changed_no_file(
     assert "too many open files" in error
     wait_for(lambda: reloaded.get() == "CN=renewed,O=rusd", 30, "the renewed certificate")
     assert not reloaded.reload_error()
+
+
+def test_reloader_backs_off_until_the_file_changes_again(
+    tmp_path: Path, logs: CapturedLog, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def build() -> None:
+        attempts_ms.append(now_ms)
+        if file.exists():
+            raise TlsError("unusable")
+
+    file = tmp_path / "file"
+    attempts_ms: list[int] = []
+    now_ms = 0
+    monkeypatch.setattr(reload, "monotonic", lambda: now_ms / 1000)
+    reloaded = FileReloader(build, [str(file)], logs.log)
+    for now_ms in range(70, 800, 70):
+        if now_ms in (70, 560):
+            file.write_bytes(bytes(now_ms))
+        assert reloaded.reload_error() == "unusable"
+    assert attempts_ms == [0, 70, 210, 420, 560, 700]
+    assert len(logs.entries("error")) == 2

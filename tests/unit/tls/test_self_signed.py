@@ -3,13 +3,16 @@
 from pathlib import Path
 
 import pytest
+from cryptography import x509
+from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from cluster.tls.authority import CertificateAuthority
 from rusd.config import load
 from rusd.tls.config import client_tls_config, peer_tls_config
 from rusd.tls.errors import TlsError
-from rusd.tls.reload import check_key_pair
+from rusd.tls.reload import check_key_pair, read_certificates
 from rusd.tls.self_signed import ensure_self_signed
+from tests.support.storage.system_calls import record_syncs
 from tests.support.tls.certificates import CapturedLog
 
 
@@ -26,9 +29,10 @@ def test_incomplete_key_pair_is_regenerated(tmp_path: Path, logs: CapturedLog) -
     empty = client_tls_config(load([], {}))
     made = ensure_self_signed(empty, tmp_path, ["a"], 1, logs.log)
     for file in (made.cert_file, made.key_file):
-        Path(file).unlink()
+        Path(file).rename(Path(file).with_suffix(".part"))
         again = ensure_self_signed(empty, tmp_path, ["a"], 1, logs.log)
         check_key_pair(again.cert_file, again.key_file)
+    assert not any("error" in line for line in logs.entries())
 
 
 def test_expired_self_signed_certificate_is_regenerated(
@@ -52,3 +56,23 @@ def test_self_signed_generation_failure_raises_tls_error(tmp_path: Path, logs: C
         ensure_self_signed(empty, tmp_path, ["a"], 1, logs.log)
     with pytest.raises(TlsError, match="cannot generate a self-signed certificate"):
         ensure_self_signed(empty, tmp_path / "other", ["a"], 10**6, logs.log)
+
+
+def test_self_signed_certificate_is_like_etcds_and_is_stored_durably_once(
+    tmp_path: Path, logs: CapturedLog, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    syncs = record_syncs(monkeypatch, tmp_path)
+    for _ in range(2):
+        made = ensure_self_signed(peer_tls_config(load([], {})), tmp_path, ["a", "a"], 2, logs.log)
+    files = Path(made.key_file), Path(made.cert_file)
+    assert syncs == [f"fixtures/peer/{f.stem}.part ({f.stat().st_size})" for f in files]
+    assert [path.stat().st_mode & 0o777 for path in (files[0], files[0].parent)] == [0o600, 0o700]
+    (certificate,) = read_certificates(made.cert_file)
+    assert certificate.subject.rfc4514_string() == "O=etcd"
+    assert (certificate.not_valid_after_utc - certificate.not_valid_before_utc).days == 730
+    usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
+    assert [(each.value, each.critical) for each in certificate.extensions] == [
+        (x509.BasicConstraints(ca=False, path_length=None), True),
+        (x509.ExtendedKeyUsage(usages), False),
+        (x509.SubjectAlternativeName([x509.DNSName("a")]), False),
+    ]

@@ -3,18 +3,22 @@ revocation.
 """
 
 import asyncio
+import re
 from contextlib import nullcontext
+from datetime import UTC, datetime
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from cryptography import x509
 
 from cluster.tls.authority import CertificateAuthority
 from rusd.tls import verify
+from rusd.tls.context import dial_context, server_context
 from rusd.tls.verify import CertificateRejectedError, PeerCertVerifier, matches_host
 from tests.support.fake_dns import fake_dns
 from tests.support.tls.certificates import CapturedLog, CertificateDirectory
-from tests.support.tls.handshake import handshake_in_memory
+from tests.support.tls.handshake import connect_contexts, handshake_in_memory
 
 
 @pytest.mark.parametrize(
@@ -32,6 +36,11 @@ from tests.support.tls.handshake import handshake_in_memory
         (["*.example"], ".example", False),
         (["a.*.example"], "a.b.example", False),
         (["*"], "a", False),
+        (["*."], "a", False),
+        (["."], ".", False),
+        (["k"], "\N{KELVIN SIGN}", False),
+        (["::1"], "[::11", False),
+        (["::1"], "1::1]", False),
         (["a*.example"], "ab.example", False),
         (["127.0.0.1"], "127.0.0.1", True),
         (["127.0.0.1"], "127.0.0.2", False),
@@ -197,3 +206,69 @@ async def test_name_that_is_not_ascii_matches_no_address() -> None:
     """Python would normalize it to "localhost" for the lookup."""
     with pytest.raises(CertificateRejectedError):
         await verify._check_address_in_dns("127.0.0.1", ["\uff4cocalhost"])
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(
+    ("host", "address", "error"),
+    [
+        ("m1.etcd", "10.0.0.1", None),
+        ("*.etcd", "10.0.0.1", None),
+        (
+            "*.tcd",
+            "10.0.0.1",
+            'does not match any of DNSNames ["*.tcd"] (lookup 10.0.0.1: m1.etcd)',
+        ),
+        ("m2.etcd", "10.0.0.1", 'cannot be checked against DNSNames ["m2.etcd"]'),
+        ("m1.etcd", "", 'tls: "" is not an IP address'),
+    ],
+)
+async def test_source_address_may_match_by_reverse_lookup(
+    certs: CertificateDirectory, logs: CapturedLog, host: str, address: str, error: str | None
+) -> None:
+    certs.issue("server", "server", [host])
+    config = certs.peer_config()
+    accepted, _ = handshake_in_memory(config, config)
+    with fake_dns() as dns:
+        dns.records["10.0.0.1"] = ("m1.etcd",)
+        with pytest.raises(OSError, match=re.escape(error)) if error else nullcontext():
+            await PeerCertVerifier(config, logs.log).check_address(accepted, address)
+
+
+def test_session_is_not_resumed_once_its_chain_has_expired(
+    certs: CertificateDirectory, logs: CapturedLog, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = certs.peer_config("--tls-max-version=TLS1.2")
+    verifier = PeerCertVerifier(config, logs.log)
+    contexts = server_context(config), dial_context(config)
+    first, dialed = connect_contexts(*contexts)
+    resumed, _ = connect_contexts(*contexts, session=dialed.session)
+    verifier.check_inbound(first)
+    future = SimpleNamespace(now=lambda zone: datetime.max.replace(tzinfo=zone))
+    monkeypatch.setattr(verify, "datetime", SimpleNamespace(datetime=future, UTC=UTC))
+    with pytest.raises(CertificateRejectedError, match="certificate has expired"):
+        verifier.check_inbound(resumed)
+
+
+@pytest.mark.medium
+def test_verifier_remembers_only_the_most_recent_resumable_clients(
+    certs: CertificateDirectory, logs: CapturedLog, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def connect_another(version: str) -> None:
+        certs.issue("server", "another")
+        client = dial_context(certs.peer_config(f"--tls-max-version={version}"))
+        verifier.check_inbound(connect_contexts(server, client)[0])
+
+    monkeypatch.setattr(verify, "_MAX_SESSIONS", 2)
+    verifier = PeerCertVerifier(certs.peer_config(), logs.log)
+    server = server_context(certs.peer_config())
+    client = dial_context(certs.peer_config("--tls-max-version=TLS1.2"))
+    first, dialed = connect_contexts(server, client)
+    resumed, _ = connect_contexts(server, client, session=dialed.session)
+    for accepted in (first, resumed, resumed):
+        verifier.check_inbound(accepted)
+        connect_another("TLS1.2")
+        connect_another("TLS1.3")
+    connect_another("TLS1.2")
+    with pytest.raises(CertificateRejectedError):
+        verifier.check_inbound(resumed)
