@@ -456,17 +456,13 @@ def member_histories(view: ClusterView) -> list[MemberHistory]:
     process.
     """
     conflicting = find_conflicting_peers(view)
-    compatible = _compatible_peers(view)
     members = {sorted_peer_urls(each.peerURLs): each.name for each in view.own_state.members}
     rows = [_history_row(view.own_state.name, view.own_state, "this member")]
     for reply in view.probe_results:
         name = reply.state.name or members.get(reply.urls) or reply.display_name
         if reply in conflicting:
             rows.append(_history_row(name, reply.state, "CONFLICTS"))
-        elif reply in compatible or reply.comparison in (
-            HistoryComparison.COVERS,
-            HistoryComparison.BEHIND,
-        ):
+        elif reply.comparison in (HistoryComparison.COVERS, HistoryComparison.BEHIND):
             rows.append(_history_row(name, reply.state, "same history"))
         elif reply.outcome is ProbeOutcome.RESPONDED and reply.urls in members:
             rows.append(_history_row(name, reply.state, "unknown"))

@@ -414,7 +414,7 @@ def _has_started_quorum(voters: Sequence[Member], *, joining: bool = False) -> b
     started = sum(bool(voter.name) for voter in voters)
     if joining and started == 1 and len(voters) == 2:
         return True  # otherwise a cluster of one could never grow
-    return bool(voters) and started >= len(voters) // 2 + 1
+    return started >= len(voters) // 2 + 1
 
 
 def _normalize_urls(urls: Sequence[str]) -> list[str]:

@@ -73,9 +73,10 @@ def test_plan_for_the_next_release_mentions_automatic_finalization(
         (("0.2.1", "0.2.1"), 1, "0.2.0", None),
         (("0.2.0", None), 1, "0.3.0", None),
         (("0.9.0", "0.9.0"), 99, "0.10.0", None),
-        (("0.3.0", "0.2.0"), 1, "0.4.0", "m2 runs rusd 0.2.0"),
+        (("0.3.0", "0.2.0"), 1, "0.4.0", "m2 runs rusd 0.2.0.* to rusd 0.3 first"),
         (("0.3.0", None), 1, "0.4.0", "m2 does not respond"),
-        (("0.4.0", "0.3.0"), 1, "0.2.0", "m1 runs rusd 0.4.0"),
+        (("0.4.0", "0.3.0"), 1, "0.2.0", "m1 runs rusd 0.4.0.* to rusd 0.3 first"),
+        (("0.9.0", None), 99, "0.10.0", None),
         (("0.3.0", "0.3.0"), 2, "0.2.9", "cannot roll back"),
         (("0.9.0", "0.9.0"), 99, "0.8.0", "cannot roll back"),
     ],
@@ -102,3 +103,17 @@ def test_steps_give_the_time_until_automatic_finalization() -> None:
 def test_rollback_restarts_only_upgraded_members_and_is_not_finalized() -> None:
     (step,) = upgrade_steps(member_states("0.2.0", "0.3.0"), 1, "0.2.0")
     assert step.startswith("Restart m2")
+
+
+def test_steps_start_members_that_are_down_and_end_with_the_finalization() -> None:
+    members = member_states(None, None, "0.2.0", finalizes_in=60)
+    members[1].member.CopyFrom(rpc.Member(ID=0xAB, isReadReplica=True))
+    *starts, _, finalization = upgrade_steps(members, 1, "0.3.0")
+    assert starts == [
+        "Start m1, which does not respond ().",
+        "Start ab, which does not respond (), or remove this read replica.",
+    ]
+    assert "automatically once all" in finalization
+    assert "automatically once all" in next(upgrade_steps(member_states("0.3.0"), 1, "0.3.0"))
+    assert "within 60 s" in next(upgrade_steps(members, 1, "0.2.0"))
+    assert not list(upgrade_steps(member_states("0.3.0"), 2, "0.3.0"))

@@ -16,6 +16,7 @@ from rusd.node.identity import bootstrap_identity
 from rusd.pb import membership_pb2 as pb
 from rusd.pb.rpc_pb2 import Member, MemberListResponse, ResponseHeader
 from rusd.raft.history import Position
+from rusd.statemachine.ids import LearnerOrigin, generate_learner_id
 
 # IDs of the members of CLUSTER, with etcd's default token. The local member is m3.
 M1 = 0xA276B26B93DDE400
@@ -45,6 +46,8 @@ WITHOUT_M3 = STARTED[:2]
 M3_LATE = (*WITHOUT_M3, member(M3, 3, started=False))
 NONE_STARTED = tuple(member(id_, n, started=False) for n, id_ in enumerate((M1, M2, M3), 1))
 M3_ADDED = (*WITHOUT_M3, member(77, 3, started=False, learner=True))
+REPLACEMENT_ID = generate_learner_id([url(3)], LearnerOrigin.REPLACES, 0)
+M3_REPLACED = (STARTED[0], member(REPLACEMENT_ID, 3, started=False, learner=True))
 M3_REPLICA = (*WITHOUT_M3, Member(ID=77, peerURLs=[url(3)], isLearner=True, isReadReplica=True))
 
 
@@ -92,6 +95,8 @@ NEW_VOTER = (*WITHOUT_M3, member(77, 3, started=False))
 NEW_SECOND_VOTER = (STARTED[0], member(M2, 2, learner=True), NEW_VOTER[2])
 INITIAL = tuple(Member(ID=each.ID, name=each.name, peerURLs=each.peerURLs) for each in STARTED)
 OTHER_NAME = (*WITHOUT_M3, Member(ID=M3, name="other", peerURLs=[url(3)], clientURLs=[url(9)]))
+FOREIGN_PEER = running_peer(1, (), HistoryComparison.CONFLICTS, cluster_id=1)
+BUSY_LEADER = running_peer(1, code=pb.TRY_AGAIN, has_leader=True)
 DECISION = pb.Superseded(peer_urls=[url(3)], member_id=M3, member=STARTED[2])
 DATA = DataSummary(
     cluster_id=CLUSTER_ID,
@@ -212,6 +217,15 @@ DECISION_CASES = {
     "alone, after an election timeout": DecisionCase(
         EMPTY, [], Bootstrap, [ALONE_FLAG], elapsed=1.0
     ),
+    "alone, long election timeout": DecisionCase(
+        EMPTY, [], Bootstrap, [ALONE_FLAG, "--election-timeout=9000"], elapsed=5
+    ),
+    "quorum flag, one has gone down": DecisionCase(
+        EMPTY,
+        [waiting_peer(1), replace(unreachable_peer(2), ever_listed_local_member=True)],
+        Bootstrap,
+        [QUORUM_FLAG],
+    ),
     "alone, quorum flag": DecisionCase(
         EMPTY, [], Bootstrap, [ALONE_FLAG, QUORUM_FLAG], elapsed=0.0
     ),
@@ -253,7 +267,31 @@ DECISION_CASES = {
     "late, another cluster ID": DecisionCase(
         EMPTY, [running_peer(n, NONE_STARTED, cluster_id=1) for n in (1, 2)], Rejoin
     ),
+    "late, one empty": DecisionCase(EMPTY, [running_peer(1, M3_LATE), waiting_peer(2)], Bootstrap),
+    "late, quorum flag": DecisionCase(EMPTY, [running_peer(1, INITIAL)], Bootstrap, [QUORUM_FLAG]),
+    "late, one omits it": DecisionCase(
+        EMPTY, [running_peer(1, ()), running_peer(2, M3_LATE)], Rejoin
+    ),
     # A member that has lost its data.
+    "lost, existing": DecisionCase(
+        EMPTY,
+        [running_peer(7, cluster_id=1)],
+        Rejoin,
+        [EXISTING_FLAG, FOUR_MEMBERS_FLAG],
+        elapsed=0,
+    ),
+    "lost, manual, a peer lags": DecisionCase(
+        EMPTY,
+        [running_peer(1, M3_LATE), running_peer(2)],
+        Refuse,
+        [NO_AUTO_REJOIN_FLAG, FOUR_MEMBERS_FLAG],
+        text="bootstrapped",
+    ),
+    "lost, renamed, same flags": DecisionCase(EMPTY, [running_peer(1, OTHER_NAME)], Rejoin),
+    "unlisted": DecisionCase(EMPTY, [running_peer(1, (), cluster_id=1)], Rejoin, elapsed=0),
+    "unlisted, no quorum": DecisionCase(EMPTY, [running_peer(1, (), code=pb.NO_QUORUM)], Wait),
+    "lost, leader declines": DecisionCase(EMPTY, [BUSY_LEADER, running_peer(7)], Rejoin),
+    "lost, a contact omits it": DecisionCase(EMPTY, [BUSY_LEADER, running_peer(7, ())], Wait),
     "lost": DecisionCase(EMPTY, [running_peer(1), waiting_peer(2)], Rejoin),
     "lost, granted": DecisionCase(
         EMPTY, [running_peer(1, code=pb.GRANTED), unreachable_peer(2)], Join, member_id=77
@@ -301,8 +339,17 @@ DECISION_CASES = {
         [EXISTING_FLAG, TWO_MEMBERS_FLAG],
         member_id=77,
     ),
+    "added, state new, wrong flags": DecisionCase(
+        EMPTY, [running_peer(1, M3_ADDED)], Join, [FOUR_MEMBERS_FLAG, NO_AUTO_REJOIN_FLAG]
+    ),
+    "added automatically": DecisionCase(EMPTY, [running_peer(1, M3_REPLACED)], Rejoin),
     "added, peer lags": DecisionCase(
         EMPTY, [running_peer(1, WITHOUT_M3)], Wait, [EXISTING_FLAG], elapsed=1
+    ),
+    "existing, unlisted": DecisionCase(EMPTY, [FOREIGN_PEER], Rejoin, [EXISTING_FLAG, QUORUM_FLAG]),
+    "existing, down": DecisionCase(EMPTY, [unreachable_peer(1)], Refuse, [EXISTING_FLAG], 0),
+    "existing, too slow": DecisionCase(
+        EMPTY, [unreachable_peer(1, ProbeOutcome.TIMED_OUT)], Refuse, [EXISTING_FLAG], elapsed=10
     ),
     "existing, slow": DecisionCase(
         EMPTY, [unreachable_peer(1, ProbeOutcome.TIMED_OUT)], Wait, [EXISTING_FLAG], elapsed=3
@@ -366,6 +413,16 @@ DECISION_CASES = {
         EMPTY, [witness(1, NEW_VOTER), unreachable_peer(2)], Join, [EXISTING_FLAG], member_id=77
     ),
     "needed, --join": DecisionCase(EMPTY, [witness(1, NEW_VOTER)], Join, [JOIN], member_id=77),
+    "needed, a voter has no auto-rejoin": DecisionCase(
+        EMPTY, [running_peer(1, NEW_VOTER, code=pb.DISABLED, member_id=M1)], Wait, [JOIN]
+    ),
+    "needed, a voter has another disk": DecisionCase(
+        EMPTY, [replace(witness(2, NEW_VOTER), urls=(url(1),))], Wait, [JOIN]
+    ),
+    "needed, a learner lags": DecisionCase(
+        EMPTY, [witness(2, (), False), witness(1, NEW_SECOND_VOTER)], Join, [EXISTING_FLAG]
+    ),
+    "needed, has started": DecisionCase(EMPTY, [witness(n, STARTED) for n in (1, 2)], Wait, [JOIN]),
     "needed, state new": DecisionCase(EMPTY, [witness(1, NEW_VOTER)], Wait),
     "needed, had data": DecisionCase(QUARANTINED, [witness(1, NEW_VOTER)], Wait, [EXISTING_FLAG]),
     "needed, a log shows that it ran": DecisionCase(
@@ -411,6 +468,9 @@ DECISION_CASES = {
     "existing, others are about to bootstrap": DecisionCase(
         EMPTY, [replace(waiting_peer(1), ever_listed_local_member=True)], Wait, [EXISTING_FLAG]
     ),
+    "existing, unrelated members are about to bootstrap": DecisionCase(
+        EMPTY, [replace(waiting_peer(7), ever_listed_local_member=True)], Refuse, [EXISTING_FLAG]
+    ),
     # A reused address.
     "reused, another name": DecisionCase(
         EMPTY, [running_peer(1, OTHER_NAME)], Wait, [ALONE_FLAG], text="member remove"
@@ -447,6 +507,16 @@ DECISION_CASES = {
     "join, unreachable": DecisionCase(EMPTY, [unreachable_peer(1)], Wait, [JOIN]),
     "join, peer is empty": DecisionCase(EMPTY, [waiting_peer(1)], Wait, [JOIN]),
     "join, new": DecisionCase(EMPTY, [running_peer(1, WITHOUT_M3)], AddMember, [JOIN]),
+    "join, removed": DecisionCase(
+        EMPTY, [running_peer(1, code=pb.NO_SUCH_MEMBER)], AddMember, [JOIN]
+    ),
+    "join, contacted": DecisionCase(EMPTY, [running_peer(7, cluster_id=1)], Rejoin, [JOIN]),
+    "join, single-member data, same history": DecisionCase(SOLO, [running_peer(1)], Resume, [JOIN]),
+    "join, read replica, a voter's data": DecisionCase(
+        ACTIVE, [], Refuse, [JOIN, "--read-replica"]
+    ),
+    "join, own data, URL is reused": DecisionCase(ACTIVE, [FOREIGN_PEER], Resume, [JOIN]),
+    "join, quorum flag": DecisionCase(EMPTY, [FOREIGN_PEER], AddMember, [JOIN, QUORUM_FLAG]),
     "join, lost": DecisionCase(EMPTY, [running_peer(1)], Rejoin, [JOIN]),
     "join, lost, manual": DecisionCase(
         EMPTY, [running_peer(1)], Refuse, [JOIN, NO_AUTO_REJOIN_FLAG]
@@ -484,6 +554,24 @@ DECISION_CASES = {
         SOLO, [unreachable_peer(1)], Wait, [JOIN]
     ),
     "join, names only itself": DecisionCase(SOLO, [], Resume, [f"--join={url(3)}"]),
+    "join, read replica, no member list yet": DecisionCase(
+        replace(ACTIVE, summary=replace(DATA, own_urls=())), [], Resume, [JOIN, "--read-replica"]
+    ),
+    "join, read replica, listed by an empty peer": DecisionCase(
+        EMPTY,
+        [replace(waiting_peer(1), listed_local_member=INITIAL[2])],
+        Wait,
+        [JOIN, "--read-replica"],
+    ),
+    "join, client URL, contacted by another cluster": DecisionCase(
+        EMPTY,
+        [replace(FOREIGN_PEER, outcome=ProbeOutcome.LISTED), running_peer(7)],
+        AddMember,
+        [JOIN],
+    ),
+    "join, lost, leader declines": DecisionCase(
+        EMPTY, [BUSY_LEADER, running_peer(7, ())], Rejoin, [JOIN]
+    ),
     # Existing data.
     "active": DecisionCase(ACTIVE, [], Resume),
     "restored, all the same": DecisionCase(
@@ -492,6 +580,7 @@ DECISION_CASES = {
     "shrunk to one": DecisionCase(SOLO, [], Resume),
     "restored alone": DecisionCase(RESTORED_SOLO, [], Resume, [ALONE_FLAG]),
     "restored alone, flags name others": DecisionCase(RESTORED_SOLO, [], Wait, [QUORUM_FLAG]),
+    "restored alone, flags name one": DecisionCase(RESTORED_SOLO, [], Wait, [TWO_MEMBERS_FLAG]),
     "restored alone, --join": DecisionCase(RESTORED_SOLO, [], Wait, [ALONE_FLAG, JOIN]),
     "restored alone, --join names itself": DecisionCase(
         RESTORED_SOLO, [], Resume, [ALONE_FLAG, f"--join={url(3)}"]
@@ -601,6 +690,12 @@ DECISION_CASES = {
         [ALONE_FLAG],
     ),
     "superseded, chosen member is down": DecisionCase(SUPERSEDED, [unreachable_peer(1)], Wait),
+    "invited by a stopped member": DecisionCase(
+        EMPTY, [running_peer(1, (), superseded=[DECISION], is_stopped=True)], AddMember, [JOIN]
+    ),
+    "another URL is invited": DecisionCase(
+        EMPTY, [running_peer(1, (), superseded=[{"peer_urls": [url(2)]}])], AddMember, [JOIN]
+    ),
 }
 
 
@@ -612,7 +707,12 @@ def test_startup_decision(name: str) -> None:
     assert type(action) is row.action, action
     if isinstance(action, Wait | Refuse):
         assert row.text in action.reason
+    if isinstance(action, Wait):
+        is_routine = action.reason.startswith(("waiting ", "cannot join yet"))
+        assert action.needs_attention is not is_routine
     if isinstance(action, Bootstrap | Join):
+        assert action.identity.member not in action.identity.other_members
+        assert action.identity.other_members or ALONE_FLAG in row.flags
         assert action.identity.is_joining is isinstance(action, Join)
         assert row.member_id in (0, action.identity.member.ID)
 
@@ -662,3 +762,11 @@ def test_second_voter_joins_without_a_quorum_beside_a_read_replica() -> None:
     members = (STARTED[0], replica, member(M3, 3, started=False))
     case = DecisionCase(EMPTY, [running_peer(1, members)], Join, [EXISTING_FLAG])
     assert isinstance(decide_case(case), Join)
+
+
+def test_own_urls_come_from_the_data_or_else_from_the_flags() -> None:
+    flags = ["--name=m1", f"--initial-cluster={CLUSTER}", f"--initial-advertise-peer-urls={url(9)}"]
+    assert decision.own_peer_urls(STALE, load(flags, {})) == (url(3),)
+    assert decision.own_peer_urls(EMPTY, load(flags, {})) == (url(1),)
+    for flag in (JOIN, "--name=other"):
+        assert decision.own_peer_urls(EMPTY, load([*flags, flag], {})) == (url(9),)

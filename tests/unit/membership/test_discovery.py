@@ -1,12 +1,18 @@
 """DNS discovery: a new member finds its peers in the SRV records of a domain."""
 
+from __future__ import annotations
+
+import asyncio
 import sys
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
 from cluster.tls.authority import CertificateAuthority
+from rusd.client.errors import StatusError
 from rusd.config import Config, ConfigError, load
 from rusd.membership.discovery import discover_initial_cluster
 from rusd.node.identity import bootstrap_identity
@@ -14,6 +20,9 @@ from rusd.runtime.log import NULL_LOGGER
 from tests.support.certificates import Certificates
 from tests.support.dns_server import SrvZone, serving_dns
 from tests.support.members import Cluster
+
+if TYPE_CHECKING:
+    from tests.support.scripted_peers import ScriptedTestbed
 
 PLAIN_SRV_NAME = "_etcd-server._tcp.example.test"
 TLS_SRV_NAME = "_etcd-server-ssl._tcp.example.test"
@@ -120,3 +129,56 @@ def test_dns_discovery_bootstraps_a_tls_cluster(
             cluster.start().leader()
         finally:
             cluster.close()
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(
+    ("flags", "reason"),
+    [
+        ("endpoints=a:1 cert=c", "--discovery-key: KeyFile and CertFile must both be present"),
+        ("endpoints=a:1 key=k insecure-transport=false", "must both be present"),
+        ("endpoints=a:1 cacert=missing", "TLS of the discovery service: missing: "),
+        ("endpoints=http://a:1 cert=ignored user=u", "service: user and password must be given"),
+        ("endpoints=a:1 key=ignored user=u password=p request-timeout=0", "service: timeout must"),
+    ],
+)
+async def test_discovery_service_flags_are_checked_before_any_call(flags: str, reason: str) -> None:
+    config = load([f"--discovery-{each}" for each in ("token=t", *flags.split())], {})
+    with pytest.raises(ConfigError, match=reason):
+        await asyncio.wait_for(discover_initial_cluster(config, NULL_LOGGER), 30)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(("given", "used"), [((1, 2, 3), [1, 2, 3]), ((0, 0, 0), [5, 5, 5])])
+def test_discovery_outlasts_a_failing_service_and_reports_its_progress(
+    bed: ScriptedTestbed, monkeypatch: pytest.MonkeyPatch, given: Any, used: list[int]
+) -> None:
+    """`tests/compat/test_discovery.py` has real services. This one is down for 1.5 s."""
+
+    def get(_: str) -> object:
+        reads.append(round(bed.world.now, 2))
+        if bed.world.now < 1.5:
+            raise StatusError("UNAVAILABLE", "no leader")
+        return SimpleNamespace(value=b"10")
+
+    def put(key: str, value: str) -> None:
+        rows.append(SimpleNamespace(key=key.encode(), value=value.encode()))
+
+    def connect(_: object, **options: object) -> object:
+        assert [options[name] for name in names] == used
+        return SimpleNamespace(get=get, put=put, get_prefix=lambda _, **__: rows, close=rows.clear)
+
+    reads: list[float] = []
+    rows: list[object] = []
+    names = "dial_timeout", "keepalive_time", "keepalive_timeout"
+    monkeypatch.setattr("rusd.client.Client", connect)
+    flags = [f"{name.replace('_', '-')}={n}s" for name, n in zip(names, given, strict=True)]
+    config = load([f"--discovery-{each}" for each in ("token=t", "endpoints=a:1", *flags)], {})
+    for n in range(1, 10):
+        bed.world.call_later(2.4 if n < 9 else 2.9, put, str(n), f"m{n}=http://m{n}:1")
+    found = bed.complete(discover_initial_cluster(config, bed.logger))
+    assert (len(found.initial_cluster), found.initial_cluster_token) == (10, "t")
+    assert reads == [0, 1, 2, 2, 2.25, 2.5, 2.75, 3]
+    assert len(bed.logged("failed to query the discovery service")) == 2
+    assert bed.logged("to register missing=") == ["9", "1"]
+    assert not rows, "the client is closed"

@@ -131,7 +131,7 @@ async def test_level_is_not_raised_unless_every_data_directory_is_marked(
     """The previous version would open the unmarked directory, and meet entries it cannot apply."""
     async with upgraded_cluster(tmp_path, *MEMBER_IDS) as cluster:
         (cluster[failing].directory / "member" / "FORMAT").write_text("unreadable")
-        with pytest.raises(FinalizationError):
+        with pytest.raises(FinalizationError, match=r"not all members are prepared: .*FORMAT"):
             await cluster[1].jobs.upgrade_finalizer.finalize()
         await cluster.wait_until_synced()
         assert {member.applier.feature_level.number for member in cluster} == {MAX_FEATURE_LEVEL}

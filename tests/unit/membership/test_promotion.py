@@ -1,6 +1,9 @@
 """Which learners are promoted automatically."""
 
+from __future__ import annotations
+
 import asyncio
+from typing import TYPE_CHECKING
 
 import pytest
 
@@ -8,6 +11,10 @@ from rusd.membership.promotion import next_promotions, wait_for_own_promotion
 from rusd.pb.rpc_pb2 import Member
 from rusd.statemachine.ids import LearnerOrigin, generate_learner_id
 from rusd.statemachine.membership import Membership
+from tests.unit.membership.test_repair import corrupt
+
+if TYPE_CHECKING:
+    from tests.support.scripted_peers import ScriptedTestbed
 
 _ORIGINS = {"j": LearnerOrigin.JOINS, "r": LearnerOrigin.REPLACES}
 
@@ -26,6 +33,9 @@ _ORIGINS = {"j": LearnerOrigin.JOINS, "r": LearnerOrigin.REPLACES}
         (2, "rJ", ""),  # the replacement would make four
         (2, "vJ", ""),
         (3, "R", "R"),
+        (1, "R", "R"),
+        (1, "RR", "R"),
+        (2, "JJ", "J"),
     ],
 )
 def test_promotions_keep_the_number_of_voters_odd(
@@ -41,6 +51,8 @@ def test_promotions_keep_the_number_of_voters_odd(
         rows[id_] = Member(ID=id_, name=kind, peerURLs=urls, isLearner=kind != "v")
     chosen = next_promotions(membership, lambda learner: learner.name.isupper())
     assert "".join(learner.name for learner in chosen) == promoted
+    returning = next_promotions(membership, lambda learner: learner.name.isupper(), returning=1)
+    assert returning == ([] if (voters, learners) == (1, "R") else chosen), "it waits for two"
 
 
 @pytest.mark.parametrize("origin", _ORIGINS.values())
@@ -54,3 +66,32 @@ async def test_only_a_replacement_waits_for_its_promotion(origin: LearnerOrigin)
     assert waiting.done() == (origin is LearnerOrigin.JOINS)
     local.isLearner = False
     await waiting
+
+
+@pytest.mark.medium
+def test_joining_learners_are_promoted_only_as_a_connected_pair(bed: ScriptedTestbed) -> None:
+    membership = bed.start_cluster(1)[0].opened.storage.membership
+    bed.join("m2")
+    bed.run_with_writes(15)  # so that it still has 90 % of the log when m3 has joined
+    bed.crash("m2")
+    bed.join("m3")
+    bed.sleep(3)
+    assert sorted(each.name for each in membership.learners) == ["m2", "m3"]
+    assert len(bed.logged("added to the cluster as a learner")) == 2
+    corrupt(bed.members["m3"])
+    bed.wait_for(lambda: membership.removed, "a corrupt learner is replaced without a delay", 4)
+    bed.start("m2")
+    bed.wait_for(lambda: len(membership.voters) == 3, "both are promoted")
+    bed.sleep(1)
+    assert len(bed.logged("was promoted to a voter")) == 2
+
+
+@pytest.mark.medium
+def test_nothing_is_promoted_or_repaired_while_the_leader_shuts_down(bed: ScriptedTestbed) -> None:
+    leader, _ = bed.start_cluster(2)
+    leader.opened.stop_background_jobs()
+    learner = bed.join("m3")
+    corrupt(leader)
+    bed.sleep(2)
+    assert learner.opened.storage.membership.is_learner
+    assert not bed.logged("not replaced yet")

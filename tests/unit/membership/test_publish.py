@@ -2,11 +2,21 @@
 changes.
 """
 
+from __future__ import annotations
+
 import asyncio
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+import pytest
 
 from rusd.membership.publish import publish_member_attributes
+from rusd.node.errors import DivergedError, NoLeaderError
+from rusd.raft.message import Divergence
 from tests.support.inprocess_cluster import ClusterMember, InProcessCluster
+
+if TYPE_CHECKING:
+    from tests.support.scripted_peers import ScriptedTestbed
 
 
 def stored_attributes(cluster: InProcessCluster, member_id: int) -> list[tuple[str, list[str]]]:
@@ -44,3 +54,22 @@ async def test_publish_waits_until_a_joining_member_has_the_member_list(
     await publishing
     assert stored_attributes(cluster, 2)[1] == ("joined", [])
     assert len(member.replica.on_conf_change) == len(cluster[1].replica.on_conf_change)
+
+
+@pytest.mark.medium
+def test_publish_retries_a_rejected_proposal_until_the_member_diverges(
+    bed: ScriptedTestbed,
+) -> None:
+    (process,) = bed.start_cluster(1)
+    consensus = process.opened.consensus
+    raw = consensus.raw_node
+    parts = consensus.proposer, consensus.replica, process.opened.storage.membership
+    consensus.proposer.reject_requests(NoLeaderError)
+    bed.world.call_later(0.2, consensus.proposer.resume_requests)
+    steps = bed.steps
+    bed.complete(publish_member_attributes(*parts, "new", ()), process)
+    assert bed.steps - steps < 200, "it does not spin"
+    assert [each.name for each in consensus.membership_changer.members()] == ["new"]
+    raw.stop(Divergence(raw.id, 2, raw.commit, is_loss=True))
+    with pytest.raises(DivergedError):
+        bed.complete(publish_member_attributes(*parts, "newer", ()), process)

@@ -1,20 +1,22 @@
 """Membership changes are rejected in the same cases as by etcd 3.5.30."""
 
+from __future__ import annotations
+
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
 from rusd.membership.promotion import next_promotions
 from rusd.membership.reconfiguration import (
     _PROMOTE_ERRORS_BY_NAME,
-    MAX_READ_REPLICAS,
     MembershipChanger,
 )
 from rusd.node.errors import (
+    BadPeerUrlsError,
     LearnerNotReadyError,
     NoLeaderError,
     NotEnoughStartedError,
@@ -28,14 +30,20 @@ from rusd.pb.rpc_pb2 import Member
 from rusd.peers.errors import PeerCallError
 from rusd.peers.protocol import PeerMethod
 from rusd.peers.transport import PeerTransport
+from rusd.raft.message import Divergence
 from rusd.statemachine.membership import (
     MemberAction,
     MemberChange,
+    MemberNotFoundError,
     Membership,
+    NotLearnerError,
     ReadReplicaPromotionError,
     TooManyLearnersError,
     TooManyReadReplicasError,
 )
+
+if TYPE_CHECKING:
+    from tests.support.scripted_peers import ScriptedTestbed
 
 URL = ["http://new:2380"]
 
@@ -128,6 +136,7 @@ async def test_removal_and_promotion_require_a_started_quorum() -> None:
     with pytest.raises(NotEnoughStartedError):
         await ChangerHarness(member(1), *waiting).reconfiguration.promote(4)
     await ChangerHarness(member(1), *waiting, strict=False).reconfiguration.promote(4)
+    await ChangerHarness(member(1), *waiting[1:]).reconfiguration.promote(4)
 
 
 MAX_DOWN_BY_VOTERS = {1: 0, 2: 0, 3: 0, 4: 1, 5: 1}
@@ -199,6 +208,7 @@ async def test_learner_promotion_requires_90_percent_of_the_log() -> None:
     cluster.match[4] = 90
     after = await cluster.reconfiguration.promote(4)
     assert [(each.ID, each.isLearner) for each in after] == [(1, False), (2, False), (4, False)]
+    assert cluster.reconfiguration.promotion_count == 1
 
 
 async def test_promote_rpc_requires_the_leader_and_a_valid_id() -> None:
@@ -249,7 +259,7 @@ async def test_read_replica_is_never_promoted() -> None:
 
 async def test_read_replicas_and_learners_have_separate_limits() -> None:
     harness = ChangerHarness(member(1))
-    for number in range(MAX_READ_REPLICAS):
+    for number in range(8):
         await harness.reconfiguration.add_read_replica([f"http://replica{number}:2380"])
     with pytest.raises(TooManyReadReplicasError):
         await harness.reconfiguration.add_read_replica(URL)
@@ -260,8 +270,87 @@ async def test_interrupted_replacement_of_a_read_replica_keeps_the_role() -> Non
     harness = ChangerHarness(member(1))
     replica, _ = await harness.reconfiguration.add_read_replica(URL)
     await harness.reconfiguration.replace(replica)
+    assert [each.isLearner for each in harness.membership.read_replicas] == [True]
     removal = harness.changes[1]
     interrupted = ChangerHarness(member(1), replica)
     interrupted.membership.apply(removal)
     joined, _ = await interrupted.reconfiguration.add_joining_learner(URL)
     assert joined.isReadReplica
+    resumed = ChangerHarness(member(1), replica)
+    resumed.membership.apply(removal)
+    assert (await resumed.reconfiguration.replace(replica))[1].isReadReplica
+
+
+@pytest.mark.medium
+def test_replacement_of_a_learner_keeps_its_origin_and_gets_a_new_id(bed: ScriptedTestbed) -> None:
+    (process,) = bed.start_cluster(1)
+    changer = process.opened.consensus.membership_changer
+    membership = process.opened.storage.membership
+    for adding in (changer.add(URL, True), changer.add_joining_learner(["http://joins:1"])):
+        lost, _ = bed.complete(adding, process)
+        members = bed.complete(changer.replace(lost), process)
+        (new,) = (each for each in members if each.peerURLs == lost.peerURLs)
+        assert new.ID != lost.ID
+        assert membership.learner_origin(new) is membership.learner_origin(lost)
+
+
+async def test_joining_learner_needs_a_healthy_quorum_and_takes_no_other_role() -> None:
+    harness = ChangerHarness(member(1), member(2))
+    harness.membership.awaiting_replacement = {
+        7: Member(isReadReplica=True),
+        8: Member(peerURLs=URL),
+    }
+    assert not (await harness.reconfiguration.add_joining_learner(URL))[0].isReadReplica
+    harness.connected_since.clear()
+    with pytest.raises(UnhealthyError):
+        await harness.reconfiguration.add_joining_learner(["http://other:1"])
+
+
+@pytest.mark.medium
+def test_lagging_or_diverged_member_is_not_healthy(bed: ScriptedTestbed) -> None:
+    leader, follower, other = bed.start_cluster(3, "--auto-rejoin=false")
+    raw = follower.opened.consensus.raw_node
+    is_healthy = leader.opened.consensus.membership_changer.is_healthy
+    follower.machine.disk.stalled_until = bed.world.now + 0.5
+    for _ in range(3):
+        assert bed.accepts_write(leader.name)
+    assert not is_healthy(raw.id)
+    assert other.opened.consensus.membership_changer.is_healthy(raw.id), "only the leader knows"
+    bed.wait_for(lambda: is_healthy(raw.id), "it catches up")
+    raw.stop(Divergence(raw.id, leader.opened.consensus.replica.id, raw.commit, is_loss=True))
+    assert bed.peer_url(follower.name) in bed.probes_within(1)
+    assert not is_healthy(raw.id)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("via", ["m1", "m2"])
+def test_only_a_joining_learner_that_is_down_for_15_s_is_evicted(
+    bed: ScriptedTestbed, via: str
+) -> None:
+    bed.start_cluster(1)
+    bed.join("m2")
+    process = bed.members[via]
+    changer = process.opened.consensus.membership_changer
+    bed.complete(changer.add_replacement(Member(isLearner=True), ["http://manual:1"]), process)
+    dead, _ = bed.complete(changer.add_joining_learner(["http://dead:1"]), process)
+    for seconds in (14.5, 1):
+        with pytest.raises(TooManyLearnersError):
+            bed.complete(changer.add_joining_learner(URL), process)
+        bed.sleep(seconds)
+    bed.complete(changer.add_joining_learner(URL), process)
+    assert process.opened.storage.membership.removed == {dead.ID}
+
+
+async def test_member_is_promoted_only_once_in_a_term() -> None:
+    harness = ChangerHarness(member(1), member(4, learner=True))
+    harness.may_apply.clear()
+    promote = harness.reconfiguration.promote
+    results = asyncio.gather(promote(4), promote(4), return_exceptions=True)
+    harness.loop.call_soon(harness.may_apply.set)  # after both have started
+    assert [type(each) for each in await results] == [list, NotLearnerError]
+
+
+async def test_update_checks_the_id_before_the_urls() -> None:
+    for id_, error in (1, BadPeerUrlsError), (2, MemberNotFoundError):
+        with pytest.raises(error):
+            await ChangerHarness(member(1)).reconfiguration.update(id_, ["no URL"])

@@ -1,7 +1,9 @@
 """A member that has lost its data rejoins automatically."""
 
+from __future__ import annotations
+
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
 
 import pytest
@@ -20,6 +22,9 @@ from tests.support.inprocess_cluster import (
     wait_until_member_ready,
 )
 from tests.support.inprocess_member import ResponseRecorder, until
+
+if TYPE_CHECKING:
+    from tests.support.scripted_peers import ScriptedTestbed
 
 
 async def forged_rejoin_code(cluster: InProcessCluster, id_: int, **fields: Any) -> int:
@@ -112,3 +117,28 @@ async def test_dead_learner_gives_its_slot_to_a_joining_member(tmp_path: Path) -
         learners = {each.ID for each in cluster[1].membership.learners}
         assert joined_.ID in learners
         assert len(learners & set(dead)) == 1
+
+
+@pytest.mark.medium
+def test_rejoin_needs_a_members_urls_and_the_token_from_there(bed: ScriptedTestbed) -> None:
+    def rejoin(name: str, token: bytes = b"") -> pb.RejoinResponse:
+        request = pb.RejoinRequest(token=token, peer_urls=[bed.peer_url(name)]).SerializeToString()
+        return pb.RejoinResponse.FromString(
+            bed.call(bed.peer_url(leader), PeerMethod.REJOIN, request)
+        )
+
+    leader, follower, lost = (each.name for each in bed.start_cluster(3))
+    lost_id = bed.members[lost].opened.consensus.replica.id
+    bed.crash(lost)
+    bed.sleep(1)
+    assert rejoin("m9").code == pb.NO_SUCH_MEMBER
+    assert rejoin(lost).detail.endswith("no member is reachable")
+    bed.network.responses[bed.peer_url(lost), PeerMethod.TOKEN] = (
+        pb.ProcessState()
+    )  # an empty token
+    assert rejoin(lost, b"a guess").code == pb.TOKEN_MISMATCH
+    assert rejoin(lost) == rejoin(lost), "a repeated request gets the same slot"
+    assert len(bed.logged(f"with its peer URLs member-id={lost_id:x}")) == 1
+    bed.crash(follower)
+    bed.sleep(3)
+    assert [rejoin(name).is_unstarted for name in (lost, follower, "m9")] == [True, False, False]

@@ -2,20 +2,26 @@
 
 from collections.abc import Iterable
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
+from rusd.client.errors import StatusError
 from rusd.membership.scaling import (
     AddLearner,
     ClusterState,
+    ClusterUnreachableError,
     MoveLeader,
     PodSet,
     RemoveMember,
+    Scaler,
     ScalingError,
     ScalingRefusedError,
     next_scaling_step,
 )
+from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.rpc_pb2 import Member
+from tests.support.scripted_server import ScriptedServer
 
 _URL = "http://db-{}.db-headless:2380"
 _REPLICA_URL = "http://db-replica-{}.db-headless:2380"
@@ -109,8 +115,86 @@ def test_no_voter_is_removed_while_a_remaining_member_is_unfit(
         (cluster((1, 2)), PodSet(_URL, 1), "belong to this StatefulSet"),
         (cluster((0, 2, 3, 4)), PodSet(_URL, 3), "is not a member"),
         (cluster([0]), PodSet(_URL, 5), "scale up in steps"),
+        (cluster([0], Member(peerURLs=[_URL.format(1)], isLearner=True)), PodSet(_URL, 4), "steps"),
     ],
 )
 def test_unsafe_scaling_is_refused(state: ClusterState, pods: PodSet, reason: str) -> None:
     with pytest.raises(ScalingRefusedError, match=reason):
         next_scaling_step(state, pods)
+
+
+def run_scaler(server: ScriptedServer, count: int, reports: list[str]) -> None:
+    """Scales for three seconds, of which each report takes one. The members never change."""
+    sleeps: list[float] = []
+    endpoints = ["http://down:1", "http://service:1"]
+
+    def now() -> float:
+        return 100 + sum(sleeps) + len(reports)
+
+    try:
+        scaler = Scaler(endpoints, server.connect, ("", ""), now, sleeps.append, reports.append)
+        scaler.run(PodSet(_URL, count), None, 3)
+    finally:
+        assert not server.open_urls
+
+
+@pytest.mark.parametrize(
+    ("count", "leader", "host", "sent", "report"),
+    [
+        (1, 100, "db-0", rpc.MemberRemoveRequest(ID=101), "Removed db-1 (member 65)"),
+        (1, 101, "db-1", rpc.MoveLeaderRequest(targetID=100), "leadership from db-1 to db-0"),
+        (3, 100, "db-0", rpc.MemberAddRequest(peerURLs=[_URL.format(2)], isLearner=True), "Added"),
+    ],
+)
+def test_scaler_reports_each_change_and_each_new_reason_to_wait(
+    count: int, leader: int, host: str, sent: Any, report: str
+) -> None:
+    listing = rpc.MemberListResponse(header={"member_id": 100}, members=[member(1), member(0)])
+    for each in listing.members:
+        each.clientURLs.append(f"http://{each.name}:1")
+    server = ScriptedServer({"MemberList": listing, "Status": rpc.StatusResponse(leader=leader)})
+    server.responses["Alarm"] = rpc.AlarmResponse(alarms=[{"memberID": 100, "alarm": rpc.NOSPACE}])
+    method = type(sent).__name__.removesuffix("Request")
+    reports: list[str] = []
+    run_scaler(server, 2, reports)
+    with pytest.raises(ScalingError, match="timed out"):
+        run_scaler(server, count, reports)
+    assert [report in each for each in reports] == [True] * 3
+    assert server.calls[method][:2] == (f"http://{host}:1", sent.SerializeToString())
+    assert server.calls["Alarm"][0] == "http://db-0:1"
+    assert "Members" in server.calls, "it checks that the server is rusd"
+
+    for name, at in (method, host), ("MemberList", "service"):
+        server.responses[name] = StatusError("UNAVAILABLE", "no leader")
+        reports.clear()
+        with pytest.raises(ScalingError) as caught:
+            run_scaler(server, count, reports)
+        assert str(caught.value) == f"{name} failed: http://{at}:1: no leader"
+        assert reports == [f"Waiting: {caught.value}"]
+        assert isinstance(caught.value, ClusterUnreachableError) is (name == "MemberList")
+
+
+def test_scaler_uses_its_endpoints_if_no_client_url_works() -> None:
+    listing = rpc.MemberListResponse(members=[{"peerURLs": [_URL.format(0)]}, member(1)])
+    server = ScriptedServer({"MemberList": listing})
+    with pytest.raises(ScalingError, match=f"^{_URL.format(0)} would remain.*has no client URL"):
+        run_scaler(server, 1, [])
+    with pytest.raises(ScalingError, match="timed out"):
+        run_scaler(server, 3, [])
+    assert {server.calls[name][0] for name in ("Alarm", "MemberAdd")} == {"http://service:1"}
+    listing.header.member_id = 101  # only the member that leaves is serving
+    listing.members[1].clientURLs.append("http://db-1:1")
+    listing.members.append(member(2, is_learner=True))
+    with pytest.raises(ScalingError, match="timed out"):
+        run_scaler(server, 1, [])
+    assert server.calls["MemberRemove"][0] == "http://service:1"
+    server.responses["Members"] = StatusError("UNAVAILABLE", "starting")
+    with pytest.raises(ClusterUnreachableError, match="starting"):
+        run_scaler(server, 1, [])
+
+
+def test_only_unstarted_learners_limit_a_scale_up() -> None:
+    unstarted = [Member(peerURLs=[_URL.format(n)], isLearner=True) for n in (1, 2, 3)]
+    assert next_scaling_step(cluster([0], *unstarted), PodSet(_URL, 4)) is None
+    state = cluster([0], member(1, is_learner=True), Member(peerURLs=[_URL.format(2)]))
+    assert next_scaling_step(state, PodSet(_URL, 5)) == AddLearner(_URL.format(3))
