@@ -68,7 +68,6 @@ class BucketRevision(NamedTuple):
 
     main: int
     sub: int
-    is_tombstone: bool = False
 
 
 class SchemaError(Exception):
@@ -86,7 +85,7 @@ def unpack_revision(key: bytes) -> BucketRevision:
     if size == REVISION.size or (size == REVISION.size + 1 and key[-1:] == TOMBSTONE):
         main, separator, sub = REVISION.unpack_from(key)
         if separator == SEPARATOR and main < 1 << 63:
-            return BucketRevision(main, sub, size > REVISION.size)
+            return BucketRevision(main, sub)
     raise SchemaError(f"bucket key: {key[:32].hex()} is not a valid revision")
 
 
@@ -106,7 +105,7 @@ def split_revisions(keys: list[bytes]) -> tuple[list[bytes], list[bool]]:
         or not {key[size:] for key in keys} <= {b"", TOMBSTONE}
     ):
         for key in keys:
-            main, sub, _ = unpack_revision(key)
+            main, sub = unpack_revision(key)
             if sub > MAX_SUB_REVISION:
                 raise SchemaError(f"bucket key: revision {main} has too many changes")
         raise AssertionError("expected an invalid revision")

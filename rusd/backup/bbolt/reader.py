@@ -79,7 +79,6 @@ class BucketLocation(NamedTuple):
     parent_page: int
     """The page that contains the bucket's header."""
     root: int
-    sequence: int
     inline: bytes
 
 
@@ -96,7 +95,6 @@ class BboltDatabase:
     """An open, read-only bbolt file. Raises OSError on I/O errors and BboltError on corruption."""
 
     def __init__(self, path: Path) -> None:
-        self.path = path
         self.meta_page_error: BboltError | None = None
         """If one of the two meta pages is corrupt and the other one was used, the error for the
         corrupt one; otherwise None.
@@ -166,7 +164,7 @@ class BboltDatabase:
         """Calls `visit` for each page of the root bucket, which holds the names of the buckets."""
         self._read_buckets(visit)
 
-    def free_pages(self, visit: PageVisitor | None = None) -> memoryview:
+    def free_pages(self, visit: PageVisitor) -> memoryview:
         """Returns the page IDs in the freelist as 8-byte integers, or none if it was not stored."""
         if self.meta.freelist == NO_FREELIST:
             return memoryview(b"").cast("Q")
@@ -175,8 +173,7 @@ class BboltDatabase:
             raise BboltError(
                 page.id, f"a {_kind_name(page.kind)} page where the freelist should be"
             )
-        if visit is not None:
-            visit(page.id, page.page_count)
+        visit(page.id, page.page_count)
         start = PAGE_HEADER.size
         count = page.item_count
         if count == FREELIST_COUNT_OVERFLOW:
@@ -254,7 +251,7 @@ class BboltDatabase:
         return MetaPage(page_size, root, freelist, pages, transaction)
 
     def _read_buckets(self, visit: PageVisitor | None = None) -> dict[bytes, BucketLocation]:
-        root = BucketLocation(0, self.meta.root, 0, b"")
+        root = BucketLocation(0, self.meta.root, b"")
         buckets: dict[bytes, BucketLocation] = {}
         for leaf in self._leaves(root, visit):
             for flags, name, value in zip(leaf.flags, leaf.keys, leaf.values, strict=True):
@@ -264,10 +261,8 @@ class BboltDatabase:
                     raise BboltError(
                         leaf.page, f"the header of bucket {_format_key(name)} is truncated"
                     )
-                page, sequence = BUCKET_HEADER.unpack_from(value)
-                buckets[name] = BucketLocation(
-                    leaf.page, page, sequence, value[BUCKET_HEADER.size :]
-                )
+                page, _ = BUCKET_HEADER.unpack_from(value)
+                buckets[name] = BucketLocation(leaf.page, page, value[BUCKET_HEADER.size :])
         return buckets
 
     def _leaves(self, bucket: BucketLocation, visit: PageVisitor | None) -> Iterator[LeafPage]:

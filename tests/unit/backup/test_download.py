@@ -3,7 +3,7 @@
 import os
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, redirect_stdout
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
@@ -11,13 +11,14 @@ from typing import Any
 import grpc
 import pytest
 
-from rusd.backup.download import download
+from rusd.backup.download import atomic_output_file, download
 from rusd.backup.reader import DigestError
 from rusd.cli.ctl.adapter import CtlClient
 from rusd.cli.ctl.errors import CtlRequestError
 from rusd.cli.ctl.global_flags import GlobalFlags
 from rusd.client.methods import SNAPSHOT
 from rusd.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse
+from rusd.runtime import syscalls
 from tests.support.backup.fake_server import SnapshotHandler, snapshot_responses, snapshot_server
 
 CONTENT = b"0123456789" * 1000
@@ -107,3 +108,40 @@ def test_failed_download_leaves_no_file(
         download_snapshot(target, path, password)
     assert list(tmp_path.iterdir()) == [path]
     assert path.read_bytes() == b"the one before"
+
+
+def test_download_to_stdout_appends_and_leaves_it_open(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    with open("out", "w", encoding="ascii") as file, redirect_stdout(file):
+        for _ in range(2):
+            download(
+                snapshot_responses(CONTENT + DIGEST, 1000), Path("-"), lambda _: lambda _: None
+            )
+    assert Path("out").read_bytes() == 2 * (CONTENT + DIGEST)
+
+
+def test_download_rejects_a_terminal() -> None:
+    controller, terminal = os.openpty()
+    with (
+        open(controller, "rb"),
+        open(terminal, "rb"),
+        pytest.raises(OSError, match="to a terminal"),
+    ):
+        download([], Path(os.ttyname(terminal)), lambda _: lambda _: None)
+
+
+def test_output_file_replaces_a_leftover_and_is_synced_before_its_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    synced = []
+
+    def record(_descriptor: int) -> None:
+        synced.append({path.name: path.read_bytes() for path in tmp_path.iterdir()})
+
+    monkeypatch.setattr(syscalls, "sync", record)
+    (tmp_path / "backup.part").write_bytes(b"leftover")
+    with atomic_output_file(tmp_path / "backup") as file:
+        file.write(b"new")
+    assert synced == [{"backup.part": b"new"}, {"backup": b"new"}]

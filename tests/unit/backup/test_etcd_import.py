@@ -314,6 +314,7 @@ async def test_conversion_does_not_inherit_the_corruption_of_an_undone_one(
     member = data / "member"
     convert_etcd_data_dir(data, "", SILENT_LOGGER)
     mark_corrupt(data, "a quorum contradicts this member's data")
+    write_divergence(data, Divergence(1, 2, 3, is_loss=False))
     (member / "FORMAT").unlink()
     (member / "snap.etcd").rename(member / "snap")
     convert_etcd_data_dir(data, "", SILENT_LOGGER)

@@ -1,6 +1,7 @@
 """Tests of the export worker process and of the snapshot that it writes."""
 
 import random
+from contextlib import closing
 from pathlib import Path
 from subprocess import PIPE, Popen
 
@@ -8,15 +9,19 @@ import pytest
 
 from rusd.backup import schema
 from rusd.backup.bbolt.reader import BboltDatabase
-from rusd.backup.export_worker import SIZE_PREFIX
+from rusd.backup.export_worker import SIZE_PREFIX, main
+from rusd.backup.producer import BackupError, OpenBackup
 from rusd.mvcc.store.backend import scan
 from rusd.mvcc.store.compaction import compact_physically
 from rusd.mvcc.store.consistency import are_events_linked
 from rusd.mvcc.store.encoding import REVISION_STRUCT
 from rusd.mvcc.store.errors import CorruptBackendError
-from rusd.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest
+from rusd.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, Member
+from rusd.raft.message import ConfState
 from rusd.runtime.version_guard import worker_command
 from rusd.statemachine.entry import RequestKind
+from rusd.statemachine.membership import Membership
+from rusd.storage.engine import Engine
 from tests.support.backup.files import apply_random_requests, export_snapshot
 from tests.support.node.snapshot.transferring import SENDER, snapshot_peer
 
@@ -84,3 +89,44 @@ async def test_events_are_linked_at_each_step_of_a_compaction(tmp_path: Path, se
         member.apply((RequestKind.COMPACT, compaction.SerializeToString()))
         assert all(are_events_linked(keyspace.backend) for _ in compact_physically(keyspace, 5))
         assert are_events_linked(keyspace.backend)
+
+
+def test_export_in_either_process_says_why_it_failed(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    reason = "the checkpoint has no cluster membership"
+    with closing(Engine(tmp_path / "member")) as engine, closing(OpenBackup(engine)) as backup:
+        engine.checkpoint(tmp_path / "checkpoint")
+        with pytest.raises(BackupError, match=f"could not be converted: {reason}"):
+            backup.start()
+        backup.stop()
+        backup.start()  # a cancelled backup does not try
+    assert main([str(tmp_path / "checkpoint")]) == 1
+    assert capfd.readouterr() == ("", f"{reason}\n")
+
+
+async def test_export_describes_the_members_as_etcd_does(tmp_path: Path) -> None:
+    members = {
+        10: Member(ID=10, name="a", peerURLs=["p"], clientURLs=["c"]),
+        11: Member(ID=11, peerURLs=["q"], isLearner=True),
+    }
+    async with snapshot_peer(tmp_path / "member", SENDER) as member:
+        for name, row in Membership(1, 10, members, {12}, ConfState((10,), (11,))).rows():
+            member.engine.tables.state.put(name, row)
+        with BboltDatabase(export_snapshot(member, tmp_path / "backup")) as backup:
+            buckets = {name: dict(backup.items(name)) for name in backup.buckets}
+    assert buckets[b"members"][b"a"] == b'{"id":10,"peerURLs":["p"],"name":"a","clientURLs":["c"]}'
+    assert buckets[b"members"][b"b"] == b'{"id":11,"peerURLs":["q"],"isLearner":true}'
+    assert buckets[b"members_removed"] == {b"c": b"removed"}
+    assert buckets[b"meta"][b"confState"] == b'{"voters":[10],"learners":[11],"auto_leave":false}'
+    assert schema.QUOTAS not in buckets
+
+
+async def test_export_keeps_a_compaction_at_revision_zero(tmp_path: Path) -> None:
+    async with snapshot_peer(tmp_path / "member", SENDER) as member:
+        member.apply((RequestKind.COMPACT, CompactionRequest(revision=0).SerializeToString()))
+        list(compact_physically(member.applier.keyspace))
+        with BboltDatabase(export_snapshot(member, tmp_path / "backup")) as backup:
+            meta = dict(backup.items(schema.META))
+    assert meta[b"scheduledCompactRev"] == meta[b"finishedCompactRev"] == schema.pack_revision(0)
+    assert b"learners" not in meta[b"confState"]

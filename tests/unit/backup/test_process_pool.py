@@ -61,3 +61,15 @@ def test_pool_kills_workers_when_caller_raises() -> None:
     with pytest.raises(ValueError, match="enough"):
         raise_inside_pool()
     assert not active_children()
+
+
+def test_full_pool_waits_for_its_oldest_worker_which_ignores_ctrl_c() -> None:
+    def fail() -> None:
+        signal.raise_signal(signal.SIGINT)
+        raise ValueError("the oldest")
+
+    with ProcessPool(2) as pool:
+        pool.start(fail)
+        pool.start(lambda: None)
+        with pytest.raises(ValueError, match="the oldest"):
+            pool.start(lambda: None)

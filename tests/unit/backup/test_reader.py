@@ -50,3 +50,15 @@ def test_checksum_detects_corruption_in_valid_pages(tmp_path: Path) -> None:
             BackupReader(path) as backup,
         ):
             backup.check_digest(lambda _: None)
+
+
+def test_progress_of_each_pass_adds_up_to_the_file_size(tmp_path: Path) -> None:
+    records = dict(put_record(revision, bytes(50)) for revision in range(2, 6000))
+    path = write_snapshot(tmp_path / "backup", records)
+    path.write_bytes(path.read_bytes() + sha256(path.read_bytes()).digest())
+    with BackupReader(path) as backup:
+        for read, minimum in (backup.check_digest, 1), (backup.verify, 0.9), (backup.status, 0.9):
+            steps: list[int] = []
+            read(steps.append)
+            assert minimum * backup.size <= sum(steps) <= backup.size
+            assert minimum == 1 or len(steps) > 2

@@ -49,6 +49,8 @@ def test_numeric_fields_of_tombstone_are_zero() -> None:
     value = KeyValue(key=b"k").SerializeToString()
     assert RecordBatch([row], [True], [value]).numeric_fields() == [(0, 0, 0)]
     assert RecordBatch([row], [False], [value]).numeric_fields() == []
+    for other in KeyValue(value=b"v"), KeyValue(key=b"k", version=1):
+        assert RecordBatch([row], [True], [other.SerializeToString()]).numeric_fields() == []
 
 
 def test_huge_length_is_left_to_protobuf() -> None:

@@ -114,13 +114,14 @@ def test_restore_keeps_auth_state_and_auth_revision(tmp_path: Path) -> None:
             directory / "backup",
             {},
             auth={b"authEnabled": enabled, b"authRevision": (9).to_bytes(8, "big")},
-            authUsers={b"ann": user},
-            authRoles={b"r": role},
+            authUsers={b"ann": user, b"bob": User(name=b"bob").SerializeToString()},
+            authRoles={b"r": role, b"s": Role(name=b"s").SerializeToString()},
         )
         restore_snapshot(backup, directory / "data")
         with recovered_applier(directory / "data") as after:
             store = AuthStore.load(after.keyspace.backend.state)
             assert (store.enabled, store.revision) == (enabled == b"\x01", 9)
+            assert (list(store.users()), list(store.roles())) == (["ann", "bob"], ["r", "s"])
 
 
 def test_restore_accepts_empty_snapshot(tmp_path: Path) -> None:
@@ -136,6 +137,8 @@ def test_restore_uses_compacted_revision_above_last_record(tmp_path: Path) -> No
     compacted = {schema.FINISHED_COMPACTION: schema.pack_revision(9)}
     backup = write_snapshot(tmp_path / "backup", dict([put_record(3)]), meta=compacted)
     assert restore_snapshot(backup, tmp_path / "data")[:3] == (9, 9, 9)
+    write_snapshot(backup, {}, meta={schema.SCHEDULED_COMPACTION: schema.pack_revision(9)})
+    assert restore_snapshot(backup, tmp_path / "pending")[:3] == (9, 9, -1)
 
 
 def test_old_range_omits_a_version_that_the_snapshot_lacks(tmp_path: Path) -> None:
@@ -210,6 +213,9 @@ _ALARM = AlarmMember(memberID=1).SerializeToString() + b"\xff"
         ({"key": {schema.pack_revision(1 << 63): b""}}, "not a valid revision"),
         ({"key": {schema.pack_revision(5, 1 << 32): b""}}, "5 has too many changes"),
         ({"key": {}, "lease": {(5).to_bytes(8, "big"): _LEASE}}, "has lease 6"),
+        ({"key": {schema.pack_revision(2)[:16]: b""}}, "not a valid revision"),
+        ({"key": {schema.pack_revision(2): b"", b"\1" + bytes(16): b""}}, "not a valid revision"),
+        ({"key": {}, "rusdQuotas": {b"quota/a": b""}}, "holds the prefix b''"),
         ({"key": {}, "alarm": {_ALARM: b""}}, "bucket alarm"),
         ({"key": {}, "authUsers": {b"ann": b""}}, "bucket authUsers"),
         ({"key": {}, "authRoles": {b"\xff": Role(name=b"\xff").SerializeToString()}}, "UTF-8"),
@@ -235,6 +241,10 @@ def test_verify_rejects_database_without_key_bucket(tmp_path: Path) -> None:
     path.write_bytes(path.read_bytes().replace(b"key", b"kex"))
     with BackupReader(path) as opened, pytest.raises(SchemaError, match="not an etcd database"):
         opened.verify(lambda _: None)
+    with BackupReader(path) as opened, pytest.raises(SchemaError, match="not an etcd database"):
+        opened.status(lambda _: None)
+    with pytest.raises(SchemaError, match="not an etcd database"):
+        restore_snapshot(path, tmp_path / "data")
 
 
 def test_check_digest_rejects_missing_or_wrong_checksum(tmp_path: Path) -> None:
@@ -244,3 +254,30 @@ def test_check_digest_rejects_missing_or_wrong_checksum(tmp_path: Path) -> None:
     path.write_bytes(path.read_bytes() + bytes(32))
     with BackupReader(path) as opened, pytest.raises(DigestError, match="SHA-256"):
         opened.check_digest(lambda _: None)
+
+
+@pytest.mark.parametrize(
+    ("suffix", "auth", "match"),
+    [(b"\x0a\x01x", {}, "2/0 has two keys"), (b"", {b"authRevision": b"\x09"}, "revision is 09")],
+)
+def test_restore_rejects_an_ambiguous_key_and_a_short_auth_revision(
+    suffix: bytes, auth: dict[bytes, bytes], match: str, tmp_path: Path
+) -> None:
+    row, value = put_record(2)
+    backup = write_snapshot(tmp_path / "backup", {row: value + suffix}, auth=auth)
+    with pytest.raises(SchemaError, match=match):
+        restore_snapshot(backup, tmp_path / "data")
+
+
+@pytest.mark.medium
+def test_restore_keeps_a_lease_checkpoint_and_drops_unknown_fields(tmp_path: Path) -> None:
+    row, value = put_record(2, lease=-5)
+    lease = Lease(ID=-5, TTL=60, RemainingTTL=9).SerializeToString()
+    records = {row: value + b"\x78\x01", schema.pack_revision(9): b""}
+    leases = {(-5).to_bytes(8, "big", signed=True): lease}
+    restore_snapshot(write_snapshot(tmp_path / "backup", records, lease=leases), tmp_path / "data")
+    assert len(list(tmp_path.glob("data/member/keyspace*"))) == 1
+    with recovered_applier(tmp_path / "data") as after:
+        assert (after.keyspace.revision, after.keyspace.key_count) == (9, 1)
+        assert after.keyspace.get(b"k") == encode_field(b"\x12", value)
+        assert [(each.remaining_ttl, list(each.keys)) for each in after.lessor] == [(9, [b"k"])]

@@ -3,16 +3,20 @@
 from itertools import pairwise
 from pathlib import Path
 
+import pytest
+
 from rusd.maintenance.auto_compaction import (
     AutoCompactor,
     CompactionPolicy,
     PeriodicPolicy,
     RevisionPolicy,
 )
-from rusd.pb.rpc_pb2 import CompactionRequest, PutRequest
+from rusd.pb.rpc_pb2 import CORRUPT, AlarmRequest, CompactionRequest, PutRequest
+from rusd.runtime.replicated_rules import FENCE_PREFIX
 from rusd.statemachine.entry import RequestKind
 from tests.support.inprocess_member import running, until
 from tests.support.users import AuthUsers
+from tests.unit.maintenance.testbed import simulated_cluster
 
 HOUR_S = 3600.0
 
@@ -108,3 +112,31 @@ async def test_auto_compactor_proposes_unless_a_client_has_compacted_further(
             lambda: member.keyspace.compacted_revision == 36, "a compaction while auth is on"
         )
         await until(lambda: policy.due_revision(0, 41) == 0, "the policy has recorded it")
+
+
+@pytest.mark.parametrize("obstacle", ["", "compacted", "fenced", "stopped"])
+@pytest.mark.medium
+def test_only_the_leader_of_a_writable_cluster_proposes_a_due_compaction(obstacle: str) -> None:
+    with simulated_cluster(1 if obstacle else 3, "--auto-compaction-retention=2s") as bed:
+        bed.put(3)
+        if obstacle == "compacted":
+            bed.compact()
+        elif obstacle == "fenced":
+            bed.send(AlarmRequest(action="ACTIVATE", memberID=FENCE_PREFIX | 7, alarm=CORRUPT))
+        elif obstacle == "stopped":
+            bed.member.jobs.stop()
+        bed.sleep(7)
+        expected = [
+            f"{step} auto compaction revision={revision}"
+            for revision in (1, 4)
+            for step in ("starting", "completed")
+        ]
+        assert bed.logged("auto compaction") == ([] if obstacle else expected)
+
+
+def test_auto_compactor_retries_a_rejected_proposal() -> None:
+    with simulated_cluster(1, "--auto-compaction-retention=2s") as bed:
+        bed.send(AlarmRequest(action="ACTIVATE", memberID=7, alarm=CORRUPT))
+        bed.wait_for(lambda: bed.logged("failed auto compaction; will retry"), "a failure", 3)
+        bed.send(AlarmRequest(action="DEACTIVATE", memberID=7, alarm=CORRUPT))
+        bed.wait_for(lambda: bed.logged("completed auto compaction revision=1"), "a retry", 0.3)

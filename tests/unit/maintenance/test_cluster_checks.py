@@ -1,7 +1,10 @@
 """The cluster checks of `rusd doctor`: a check passes only with evidence from every member."""
 
+from collections.abc import Iterable
+
 import pytest
 
+from rusd.maintenance.archive_status import format_time_span, latest_archive_status
 from rusd.maintenance.cluster_checks import CheckOutcome, Diagnosis, diagnose
 from rusd.maintenance.diagnostics import CLUSTER_CHECKS, DoctorCheck, Finding, Severity
 from rusd.maintenance.standby_status import add_other_members
@@ -216,3 +219,151 @@ def test_backup_that_is_dated_in_the_future_does_not_pass() -> None:
     view = cluster_view(1)
     view.members[0].report.last_backup = NOW + 3600
     assert diagnose_views(view).outcome(DoctorCheck.BACKUP) is CheckOutcome.PROBLEM
+
+
+def messages(*views: pb.MembersResponse) -> list[str]:
+    return [
+        f"{each.severity}/{each.member}: {each.message}" for each in diagnose_views(*views).findings
+    ]
+
+
+def without_leader(view: pb.MembersResponse, members: Iterable[int]) -> pb.MembersResponse:
+    for number in members:
+        view.members[number - 1].status.leader = 0
+    return view
+
+
+M3_DOWN = "warning/m3: does not respond (timeout)"
+AT_RISK = "warning/: one more failure loses quorum: 2 of 3 voters are available"
+
+
+@pytest.mark.parametrize(
+    ("view", "expected"),
+    [
+        (cluster_view(2), ["warning/: 2 voters tolerate no more failures than 1"]),
+        (cluster_view(5, down=(3,)), [M3_DOWN]),
+        (cluster_view(down=(3,)), [M3_DOWN, AT_RISK]),
+        (without_leader(cluster_view(), [3]), ["warning/m3: has no leader", AT_RISK]),
+        (
+            without_leader(cluster_view(), [1, 2, 3]),
+            ["critical/: there is no leader, so writes fail"],
+        ),
+    ],
+)
+def test_quorum_findings_count_the_voters_that_follow_the_leader(
+    view: pb.MembersResponse, expected: list[str]
+) -> None:
+    assert messages(view) == expected
+
+
+def test_diverged_voter_reduces_the_quorum_but_an_absent_read_replica_does_not() -> None:
+    view = cluster_view(4, down=(4,))
+    view.members[3].member.CopyFrom(Member(ID=0xAB, isLearner=True, isReadReplica=True))
+    conflict = Finding(DoctorCheck.HISTORY, Severity.CRITICAL, "diverged", "", "m2")
+    for reporter in view.members[:2]:
+        reporter.report.findings.append(conflict.to_proto(reporter.member.name))
+    assert messages(view) == [
+        "critical/m2: diverged",
+        "warning/m2: does not serve clients",
+        "warning/ab: does not respond (timeout); "
+        "it is a read replica, so the quorum is not affected",
+        AT_RISK,
+    ]
+
+
+def test_incomplete_checks_say_which_evidence_is_missing() -> None:
+    assert diagnose_views(without_leader(cluster_view(1), [1])).incomplete == dict.fromkeys(
+        ("history", "backup", "alarms"), "there is no leader"
+    )
+    removed = cluster_view(own=9)
+    removed.next_step = "Restart m2."
+    removed.members[1].report.incomplete_checks["links"] = "no connection"
+    unknown = DoctorCheck.CLOCKS, DoctorCheck.BACKUP, DoctorCheck.UPGRADE
+    reasons = dict.fromkeys(unknown, "the endpoint does not report its own state")
+    assert diagnose_views(removed) == Diagnosis(
+        [], {**reasons, DoctorCheck.LINKS: "m2: no connection"}
+    )
+    assert (
+        diagnose_views(cluster_view(down=(3,))).incomplete[DoctorCheck.UPGRADE]
+        == "m3 does not respond"
+    )
+
+
+@pytest.mark.parametrize(
+    ("instances", "is_split"), [((5, 5), False), ((5, 0), False), ((0, 5), False), ((5, 6), True)]
+)
+def test_two_processes_with_one_member_id_are_two_clusters(
+    instances: tuple[int, int], is_split: bool
+) -> None:
+    views = cluster_view(1), cluster_view(1)
+    for view, instance in zip(views, instances, strict=True):
+        view.members[0].report.instance_id = instance
+    views[1].members[0].report.findings.add(check="quota", member="m1")
+    diagnosis = diagnose_views(*views)
+    assert checks_and_members(diagnosis) == [("history", ""), ("quota", "m1")] * is_split
+    assert set(diagnosis.incomplete) == (set(DoctorCheck) - {"endpoints"} if is_split else set())
+
+
+def test_alarm_findings_name_the_member_and_suit_the_state_of_the_cluster() -> None:
+    view = cluster_view()
+    for member, alarm in (0, NOSPACE), (0xAB, CORRUPT), (FENCE_PREFIX | 7, CORRUPT), (1, None):
+        view.alarms.add(memberID=member, alarm=alarm)
+    no_space, corrupt, fence = diagnose_views(view).findings
+    assert (no_space.member, corrupt.member, fence.member) == ("", "ab", "")
+    assert no_space.remedy.startswith("Delete keys and compact, raise")
+    view.members[0].report.standby.state.phase = standby_pb2.SEEDING
+    assert "compact on the source" in diagnose_views(view).findings[0].remedy
+    _, corrupt, *_ = diagnose_views(without_leader(view, [2, 3])).findings
+    assert corrupt.remedy.startswith("Do not delete any data directory")
+
+
+def test_clock_and_backup_checks_tolerate_one_second_and_one_day() -> None:
+    view = cluster_view()
+    for each in view.members:
+        each.report.last_backup = NOW - 24 * 3600
+    view.members[1].report.time -= 1000
+    assert messages(view) == []
+    view.members[0].report.time += 1
+    assert messages(view) == [
+        "warning/m2: its clock differs from that of m1 by 1 s",
+        "warning/: the last backup is 24 hours old",
+    ]
+
+
+def test_archive_status_is_the_leaders_or_else_the_most_recent() -> None:
+    view = cluster_view()
+    leader, older, newer = (each.report.archive for each in view.members)
+    leader.failure = "denied"
+    older.recovery_point_age_ms = 2
+    newer.recovery_point_age_ms = 1
+    assert messages(view) == [
+        "critical/: archiving is failing: denied (no restorable point is known)"
+    ]
+    assert latest_archive_status(without_leader(view, [1])) == newer
+
+
+def test_time_span_uses_the_largest_unit_of_which_it_has_two() -> None:
+    spans = map(format_time_span, (119, 120, 7199, 7200, 172_799, 172_800))
+    assert list(spans) == ["119 s", "2 minutes", "120 minutes", "2 hours", "48 hours", "2 days"]
+
+
+def test_standby_status_comes_from_the_newest_state_and_then_from_the_leader() -> None:
+    view = cluster_view()
+    leader, *followers = (each.report.standby for each in view.members)
+    leader.activity = "seeding"
+    for each in followers:
+        each.activity = each.problem = "waiting"
+    status = standby_pb2.StatusResponse()
+    add_other_members(status, view)
+    assert (status.activity, status.problem) == ("seeding", "m2: waiting")
+    for phase in standby_pb2.SEEDING, standby_pb2.INSTALLING:
+        followers[1].state.CopyFrom(standby_pb2.State(version=1, phase=phase, has_copy=True))
+        assert bool(diagnose_views(view).incomplete) == (phase == standby_pb2.INSTALLING)
+
+
+def test_absent_voters_and_read_replicas_make_no_quorum() -> None:
+    view = without_leader(cluster_view(down=(2, 3)), [1])
+    assert messages(view)[0].endswith("1 of 3 voters are available and 2 are required")
+    view.members[2].member.isReadReplica = True
+    hashes = {member: HashKVResponse(hash=member % 2) for member in (1, 2, 3)}
+    assert checks_and_members(diagnose({"e": view}, hashes))[0] == ("hashes", "")

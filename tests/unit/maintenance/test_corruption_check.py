@@ -21,11 +21,15 @@ from rusd.pb.rpc_pb2 import CORRUPT, AlarmMember, AlarmRequest, AlarmResponse, C
 from rusd.runtime.log import Logger
 from rusd.runtime.steps import Steps
 from rusd.runtime.tasks import BackgroundTasks
+from rusd.server.member import Member
 from rusd.statemachine.alarms import CorruptError
 from rusd.statemachine.entry import RequestKind
 from tests.support.inprocess_cluster import ClusterMember, InProcessCluster, inprocess_cluster
 from tests.support.inprocess_member import ResponseRecorder, until
 from tests.support.runtime.log.log_files import read_log_events
+from tests.support.storage.corruption import flip_bit, largest_file
+from tests.unit.maintenance.test_compactor import SLOW_COMPACTION
+from tests.unit.maintenance.testbed import simulated_cluster
 
 
 async def fill_and_get_checkers(cluster: InProcessCluster) -> list[CorruptionChecker]:
@@ -38,9 +42,9 @@ async def fill_and_get_checkers(cluster: InProcessCluster) -> list[CorruptionChe
     return [member.jobs.corruption_checker for member in cluster]
 
 
-def flip_stored_bit(member: ClusterMember, name: str = "events") -> None:
+def flip_stored_bit(member: Member, name: str = "events") -> None:
     """Flips one bit of a member's stored data."""
-    table = member.keyspace.backend.by_name()[name]
+    table = member.storage.keyspace.backend.by_name()[name]
     row, value = next(iter(scan(table, b"", b"\xff" * 20)))
     table[row] = value[:-1] + bytes([value[-1] ^ 1])
 
@@ -155,6 +159,7 @@ def test_corrupt_members_are_those_that_differ_from_a_quorum(
 ) -> None:
     assert find_corrupt_members(hashes, 3) == expected
     assert find_corrupt_members({1: 7, 2: 7, 3: 7, 4: 8, 5: 9}, 5) == [4, 5]
+    assert find_corrupt_members({1: 7, 2: 7, 3: 8}, 4) == [UNKNOWN_MEMBER_ID]
 
 
 def test_read_replicas_are_checked_but_are_no_part_of_the_hash_quorum() -> None:
@@ -185,3 +190,83 @@ async def test_initial_check_is_repeated_after_a_compaction_between_its_hashes(
         monkeypatch.setattr("rusd.maintenance.corruption_check.hash_keys", hash_after_compaction)
         with pytest.raises(HashMismatchWithPeersError) if is_corrupt else nullcontext():
             await checks[1].check_before_serving()
+
+
+FULL_CHECK = "--corrupt-check-time=1s"
+COMPACTION_CHECK = "--compact-hash-check-time=1s", "--feature-gates=CompactHashCheck=true"
+
+
+@pytest.mark.parametrize("flags", [(FULL_CHECK,), COMPACTION_CHECK])
+@pytest.mark.medium
+def test_periodic_check_waits_for_the_compactor_and_raises_the_alarm(
+    flags: tuple[str, ...],
+) -> None:
+    with simulated_cluster(3, *flags, *SLOW_COMPACTION) as bed:
+        corrupt = bed.followers[0].opened
+        bed.put(6)
+        bed.compact()
+        flip_stored_bit(corrupt, "latest")
+        alarms = bed.wait_for(bed.member.storage.alarms.active, "the alarm", 5)
+        assert alarms == [(corrupt.consensus.replica.id, CORRUPT)]
+        assert bed.member.storage.keyspace.physically_compacted_revision == 7
+        bed.member.jobs.corruption_checker.stop()
+        bed.sleep(2)
+        (line,) = bed.logged("found a hash mismatch")
+        assert f"member-id={corrupt.consensus.replica.id:x} revision=7 hashes={{'" in line
+
+
+@pytest.mark.medium
+def test_unreadable_data_is_reported_by_its_member_and_is_no_hash_mismatch() -> None:
+    with simulated_cluster(3, FULL_CHECK, "--auto-rejoin=false") as bed:
+        bed.put(3)
+        for member in bed.followers[0], bed.leader:
+            storage = member.opened.storage
+            storage.engine.flush()
+            flip_bit(largest_file(storage.engine.path, "events"), 10)
+            bed.sleep(1.1)
+            assert storage.corruption_reporter.found
+        assert "Corruption" in bed.logged("failed to get a peer's hash")[0]
+        assert not bed.member.storage.alarms.active()
+
+
+@pytest.mark.medium
+async def test_compaction_hash_check_is_repeated_until_a_peer_has_responded(tmp_path: Path) -> None:
+    async with inprocess_cluster(tmp_path) as cluster:
+        checks = await fill_and_get_checkers(cluster)
+        await compact(cluster, 5)
+        flip_stored_bit(cluster[3])
+        await checks[1].check_last_compaction()  # as a follower
+        await cluster.depose(1)
+        await cluster.elect(2)
+        cluster.isolate(2)
+        await checks[1].check_last_compaction()
+        cluster.heal()
+        await cluster.wait_until_synced()
+        await checks[1].check_last_compaction()
+        await until(lambda: corrupt_alarms(cluster[2]) == [(3, CORRUPT)], "the alarm")
+
+
+@pytest.mark.medium
+async def test_hashes_of_different_compaction_revisions_are_not_compared(tmp_path: Path) -> None:
+    async with inprocess_cluster(tmp_path) as cluster:
+        checks = await fill_and_get_checkers(cluster)
+        await cluster[1].write(b"key0")
+        await cluster[1].write(b"key0")
+        await cluster.wait_until_synced()
+        cluster[3].stall_apply()
+        await cluster[1].propose(RequestKind.COMPACT, CompactionRequest(revision=12))
+        await checks[2].check_before_serving()
+        cluster[3].resume_apply()
+
+
+@pytest.mark.medium
+async def test_initial_check_ignores_read_replicas(tmp_path: Path) -> None:
+    async with inprocess_cluster(tmp_path) as cluster:
+        checks = await fill_and_get_checkers(cluster)
+        for replica in 2, 3:
+            flip_stored_bit(cluster[replica])
+            cluster[1].membership.members[replica].isReadReplica = True
+        await checks[0].check_before_serving()
+        cluster[1].membership.members[3].isReadReplica = False
+        with pytest.raises(HashMismatchWithPeersError):
+            await checks[0].check_before_serving()

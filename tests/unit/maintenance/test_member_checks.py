@@ -17,6 +17,7 @@ from rusd.mvcc.store.errors import CorruptBackendError
 from rusd.pb.rpc_pb2 import CompactionRequest, Member, PutRequest
 from rusd.server.root_password import enable_auth
 from rusd.statemachine.entry import RequestKind
+from rusd.statemachine.membership import Membership
 from tests.support.inprocess_cluster import BlockableDisk
 from tests.support.inprocess_member import RunningMember, running, until
 
@@ -45,6 +46,7 @@ async def test_space_quota_check_reports_usage_and_then_the_excess(tmp_path: Pat
             await member.request(PutRequest(key=b"%d" % size, value=token_bytes(size)))
             await member.proposer.wait_idle()
             (finding,) = findings(member, DoctorCheck.QUOTA)
+            assert finding.remedy == "Delete keys and compact, or raise --quota-backend-bytes"
             return finding.message
 
         assert "% of its quota; writes stop at 100%" in await written(880_000)
@@ -62,7 +64,10 @@ async def test_disk_checks_report_fsync_and_free_space(tmp_path: Path) -> None:
         assert "the disk is slow" in findings(member, DoctorCheck.FSYNC)[1].message
         with patch("rusd.runtime.syscalls.disk_space", return_value=(300 << 20, 1 << 30)):
             (space,) = findings(member, DoctorCheck.DISK_SPACE)
-        assert "only 300 MiB are free" in space.message
+        assert (
+            space.message
+            == f"only 300 MiB are free in {tmp_path}; writes are rejected below 256 MiB"
+        )
 
 
 async def test_peer_url_check_reports_flags_that_differ_from_the_membership(tmp_path: Path) -> None:
@@ -93,8 +98,12 @@ async def test_checksum_check_reports_a_failed_read(tmp_path: Path) -> None:
         assert finding.severity is Severity.CRITICAL
 
 
-async def test_compaction_check_accepts_auto_compaction(tmp_path: Path) -> None:
-    async with running(tmp_path, "--auto-compaction-retention=1h") as member:
+@pytest.mark.parametrize("mode", ["periodic", "revision"])
+async def test_compaction_check_accepts_auto_compaction(tmp_path: Path, mode: str) -> None:
+    async with running(
+        tmp_path, f"--auto-compaction-mode={mode}", "--auto-compaction-retention=1"
+    ) as member:
+        assert not incomplete(member)
         assert not findings(member, DoctorCheck.COMPACTION)
 
 
@@ -146,6 +155,8 @@ async def test_bootstrap_check_reports_flags_that_do_not_find_the_cluster(tmp_pa
         (False, "http://10.0.0.1:2380", {"trusted_ca_file": "ca"}, True),
         (True, "http://127.0.0.1:2380,http://[::1]:2380,http://localhost:1", {}, False),
         (True, "http://127.0.0.1:2380,http://10.0.0.1:2380", {}, True),
+        (True, "unix://peer:2380", {}, False),
+        (True, "http://peer:2380", {}, True),
         (True, "https://10.0.0.1:2380", {}, True),
         (True, "http://10.0.0.1:2380", {"peer_client_cert_auth": True}, True),
         (True, "https://10.0.0.1:2380", {"peer_client_cert_auth": True}, False),
@@ -211,3 +222,18 @@ async def test_checksum_check_is_incomplete_while_scrubs_fail(tmp_path: Path) ->
             await until(lambda: "no space" in incomplete(member).get("checksums", ""), "a failure")
         member.jobs.scrubber.request_urgent_pass()
         await until(lambda: "checksums" not in incomplete(member), "a complete pass")
+
+
+def test_certificate_finding_is_critical_only_after_the_expiry() -> None:
+    found = member_checks.check_certificates(lambda: [("soon", False), ("past", True)])
+    assert {each.message: each.severity for each in found} == {
+        "soon": "warning",
+        "past": "critical",
+    }
+
+
+async def test_peer_url_check_accepts_default_flags_and_a_removed_member(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        for members in {1: Member(ID=1, peerURLs=["http://elsewhere:1"])}, {}:
+            membership = Membership(1, 1, members)
+            assert not list(member_checks.check_peer_urls(member.config, member.peers, membership))

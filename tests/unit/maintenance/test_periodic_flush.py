@@ -12,6 +12,7 @@ from rusd.node.environment import REAL_ENVIRONMENT
 from rusd.node.errors import CorruptDataDirError
 from rusd.pb.rpc_pb2 import PutRequest
 from tests.support.inprocess_member import RunningMember, running, until
+from tests.unit.maintenance.testbed import simulated_cluster
 
 
 @pytest.fixture(autouse=True)
@@ -59,3 +60,17 @@ async def test_full_disk_is_not_flushed(tmp_path: Path) -> None:
     ) as member:
         await until(lambda: checks.count(tmp_path / "member") > 1, "two attempts")
         assert member.jobs.flusher.flushed_index < member.keyspace.consistent_index.log_index
+
+
+def test_flusher_waits_for_free_space_and_does_nothing_once_stopped() -> None:
+    with simulated_cluster(1) as bed:
+        flusher = bed.member.jobs.flusher
+        flusher.stop()
+        files = set(bed.engine.path.glob("*.sst"))
+        bed.put()
+        bed.leader.machine.post(flusher.start)
+        for is_full in True, False:
+            bed.leader.machine.disk.is_full = is_full
+            bed.sleep(0.02)
+            assert (set(bed.engine.path.glob("*.sst")) == files) == is_full
+        assert flusher.flushed_index == bed.member.consensus.replica.applied_index

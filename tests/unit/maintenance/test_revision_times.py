@@ -1,12 +1,14 @@
 """The index from revisions to times: across restarts, after write errors, and with many samples."""
 
 import time
+from array import array
 from bisect import bisect_right
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from pathlib import Path
 from random import Random
+from threading import Event
 
 import pytest
 
@@ -16,7 +18,7 @@ from rusd.mvcc.store.errors import UnknownTimeError
 from rusd.node.environment import Environment
 from rusd.pb.rpc_pb2 import PutRequest
 from tests.support.inprocess_cluster import inprocess_cluster
-from tests.support.inprocess_member import ManualClock, until
+from tests.support.inprocess_member import WAIT_TIMEOUT_S, ManualClock, until
 from tests.support.mvcc.keyspace_harness import KeyspaceHarness
 
 
@@ -272,3 +274,82 @@ def test_reboot_keeps_the_times_of_revisions_only_for_display(
     assert (harness.times.time_of(2), harness.times.current_until) == (1001, 1001)
     with pytest.raises(UnknownTimeError, match="its machine was started"):
         harness.times.revision_at(1001)
+
+
+def test_index_knows_when_revisions_were_applied_but_not_the_future(
+    opened: KeyspaceHarness, tmp_path: Path
+) -> None:
+    harness = TimeIndexHarness(opened, tmp_path / "times")
+    times = harness.times
+    for puts, elapsed_s in (0, 1), (1, 3), (1, 2):
+        harness.run_one_second(puts, elapsed_s)
+    assert [times.time_of(revision) for revision in (1, 2, 3)] == [0, 0, 1006]
+    assert [times.applied_at(revision) for revision in (1, 2, 3)] == [0, 1004, 1006]
+    for revision, at in (1, 1000), (2, 1004), (3, 1006):
+        assert times.was_applied_by(revision, at)
+        assert not times.was_applied_by(revision, at - 1)
+    assert not times.was_applied_by(4, 2000)
+    opened.execute(PutRequest(key=b"not sampled yet"))
+    assert [times.revision_at(at) for at in (1005, 1006, 1008)] == [2, 4, 4]
+    with pytest.raises(UnknownTimeError, match="16:46Z, which is the time on its clock"):
+        times.revision_at(1009)
+    assert [times.is_before_first_write(at) for at in (1001, 1002)] == [True, False]
+    harness.clock_error_s = 100
+    assert not times.is_before_first_write(1001)
+
+
+def test_index_takes_its_last_sample_when_it_stops(opened: KeyspaceHarness, tmp_path: Path) -> None:
+    harness = TimeIndexHarness(opened, tmp_path / "times")
+    opened.execute(PutRequest(key=b"k"))
+    for _ in range(2):
+        harness.times.stop()
+        harness.run_one_second(1)
+    harness.crash()
+    assert [harness.times.applied_at(revision) for revision in (2, 3)] == [1000, 1002]
+
+
+@pytest.mark.parametrize(
+    ("position", "value", "time_of_write"),
+    [(0, 0, 991), (0, 1, 0), (3, 2, 0), (4, 0, 0), (6, 3, 0), (7, 1001, 0), (8, 1001, 0)],
+    ids=["valid", "header", "order", "no time", "lost revision", "future", "confirmed in future"],
+)
+@pytest.mark.medium
+def test_implausible_stored_samples_are_discarded(
+    opened: KeyspaceHarness, tmp_path: Path, position: int, value: int, time_of_write: int
+) -> None:
+    opened.execute(PutRequest(key=b"k"))
+    stored = array("q", (*(0, 0, 0), *(1, 990, 990), *(2, 991, 991)))
+    stored[position] = value
+    (tmp_path / "times").write_bytes(stored.tobytes() + b"torn")
+    times = TimeIndexHarness(opened, tmp_path / "times").times
+    assert times.applied_at(2) == time_of_write
+    assert times.was_applied_by(2, 999) == bool(time_of_write)
+    assert times.is_before_first_write(990) == bool(time_of_write)
+
+
+def test_only_a_clock_step_above_half_a_second_makes_times_unknown(
+    opened: KeyspaceHarness, tmp_path: Path
+) -> None:
+    harness = TimeIndexHarness(opened, tmp_path / "times")
+    for harness.clock_error_s in 0.5, -0.5:
+        harness.run_one_second(1)
+    assert harness.times.revision_at(1001) == 2
+    harness.clock_error_s = 1000
+    harness.run_one_second(0)
+    harness.run_one_second(1, elapsed_s=5)
+    harness.crash()
+    assert harness.times.revision_at(2008) == 4
+    with pytest.raises(UnknownTimeError, match=r"(?<!and )before \S*33:28Z"):
+        harness.times.revision_at(2004)
+
+
+def test_sampling_does_not_wait_for_a_slow_disk(opened: KeyspaceHarness, tmp_path: Path) -> None:
+    harness = TimeIndexHarness(opened, tmp_path / "times")
+    released = Event()
+    stall = harness.background.submit(released.wait, WAIT_TIMEOUT_S)
+    for _ in range(2):
+        opened.execute(PutRequest(key=b"k"))
+        harness.times.confirm(900)
+    released.set()
+    assert stall.result()
+    assert harness.times.current_until == 1000, "an older read takes nothing back"

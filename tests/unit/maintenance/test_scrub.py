@@ -23,6 +23,7 @@ from tests.support.inprocess_cluster import InProcessCluster
 from tests.support.inprocess_member import WAIT_TIMEOUT_S, until
 from tests.support.node.snapshot.transferring import SnapshotPeer, snapshot_pair
 from tests.support.storage.corruption import flip_bit, largest_file
+from tests.unit.maintenance.testbed import RARE_TICKS, simulated_cluster
 
 HOUR_S = 3600
 
@@ -167,3 +168,52 @@ async def test_unreadable_sector_is_corruption_only_if_it_lasts(
                     await until(lambda: scrubber._running_pass is None, "a pass")
                 site.clock.now += 25
             assert reporter.found == is_lasting
+
+
+@pytest.mark.parametrize(
+    ("interval", "duration_s", "finished_at"),
+    [("1h", 1, [11, 72, 133]), ("1h", 4, [14, 98]), ("50s", 4, [14, 68, 122]), ("0", 1, [11])],
+)
+@pytest.mark.medium
+def test_scrubs_are_a_minute_or_twenty_durations_apart_within_the_configured_interval(
+    interval: str, duration_s: int, finished_at: list[int]
+) -> None:
+    with simulated_cluster(1, f"--scrub-interval={interval}", *RARE_TICKS) as bed:
+        scrubber = bed.member.jobs.scrubber
+        bed.engine.operation_s = duration_s
+        bed.world.run(10)
+        for _ in range(2):
+            bed.leader.machine.post(scrubber.request_urgent_pass)
+        seen = set()
+        while bed.world.now < 140:
+            bed.sleep(5)
+            seen.add(round(scrubber.last_success_at - bed.start_unix_time))
+        assert sorted(seen) == finished_at
+        assert scrubber.has_verified(1, 145 - finished_at[-1])
+        assert not scrubber.has_verified(1, 135 - finished_at[-1])
+
+
+@pytest.mark.parametrize(("is_urgent", "ratio"), [(False, 30), (True, 1)])
+@pytest.mark.medium
+async def test_scrub_pauses_in_proportion_to_its_cpu_time(
+    tmp_path: Path, is_urgent: bool, ratio: int
+) -> None:
+    steps: list[list[float]] = []  # the sleeps after each reading of the CPU clock
+
+    def thread_time() -> float:
+        steps.append([])
+        return 100 + len(steps) / 128
+
+    environment = replace(
+        REAL_ENVIRONMENT, thread_time=thread_time, sleep=lambda seconds: steps[-1].append(seconds)
+    )
+    async with snapshot_pair(tmp_path) as (site, _):
+        site.fill(10)
+        async with running_scrubber(site, 0 if is_urgent else 0.01, environment) as (scrubber, _):
+            if is_urgent:
+                scrubber.request_urgent_pass()
+                scrubber.request_urgent_pass()
+            await until(lambda: scrubber.last_success_at, "a pass")
+    first, second, *_ = filter(None, steps)
+    assert sum(first) == sum(second) == pytest.approx(ratio / 128, rel=0.1)
+    assert max(first) <= 0.05, "it must soon notice a cancellation"

@@ -19,8 +19,10 @@ from rusd.pb.rpc_pb2 import (
     PutResponse,
 )
 from rusd.runtime.log import Logger
+from rusd.server.member import Member
 from tests.support.inprocess_cluster import inprocess_cluster, stop_member, wait_until_member_ready
 from tests.support.inprocess_member import RunningMember, running, until
+from tests.unit.maintenance.testbed import simulated_cluster
 
 QUOTA_FLAG = "--quota-backend-bytes=4194304"
 
@@ -194,3 +196,103 @@ async def test_small_requests_that_write_large_values_raise_the_alarm(tmp_path: 
         await overwrite_key(member, 1)
         rewrite = PutRequest(key=b"a", ignore_value=True)
         assert NO_SPACE in [await member.request(rewrite) for _ in range(50)]
+
+
+MIB = 1 << 20
+LARGE_QUOTA_FLAG = f"--quota-backend-bytes={1000 * MIB}"
+
+
+def remediations(member: Member) -> list[str]:
+    return [each.text for each in member.jobs.remediation_log.recent]
+
+
+@pytest.mark.parametrize(
+    ("size_mib", "freed_mib", "defragmentations", "recorded"),
+    [
+        (60, 50, 2, []),
+        (800, 50, 0, []),
+        (900, 5, 1, []),
+        (900, 50, 1, ["reclaimed 50.0 MiB by defragmenting near the quota"]),
+    ],
+)
+@pytest.mark.medium
+def test_compactions_defragment_only_a_small_or_nearly_full_database(
+    size_mib: int, freed_mib: int, defragmentations: int, recorded: list[str]
+) -> None:
+    with simulated_cluster(1, LARGE_QUOTA_FLAG) as bed:
+        bed.engine.size_bytes = size_mib * MIB
+        bed.engine.reclaimable_bytes = freed_mib * MIB
+        for _ in range(3):
+            bed.put()
+            bed.compact()
+        bed.sleep(5)
+        assert len(bed.logged("starting defragment")) == defragmentations
+        assert remediations(bed.member) == recorded
+        assert len(bed.logged("near its quota, and auto-compaction is off")) == (size_mib > 800)
+        assert not bed.logged("NOSPACE")
+
+
+@pytest.mark.medium
+def test_cooldown_lasts_twenty_durations_or_a_quarter_of_the_remaining_quota() -> None:
+    with simulated_cluster(1, LARGE_QUOTA_FLAG) as bed:
+        bed.sleep(1)
+        for size_mib, seconds, total in (900, 2, 1), (924, 18, 1), (900, 3, 2), (926, 2, 3):
+            bed.engine.size_bytes = size_mib * MIB
+            bed.put()
+            bed.compact()
+            bed.sleep(seconds)
+            assert len(bed.logged("starting defragment")) == total
+        bed.sleep(25)
+        assert len(bed.logged("starting defragment")) == 3, "nothing was compacted since"
+
+
+@pytest.mark.medium
+def test_alarm_is_raised_above_the_quota_and_cleared_once_at_nine_tenths_of_it() -> None:
+    with simulated_cluster(1, LARGE_QUOTA_FLAG) as bed:
+        for size, has_alarm in (1000 * MIB, False), (1000 * MIB + 1, True), (900 * MIB + 1, True):
+            bed.engine.size_bytes = size
+            bed.put(size=9000)
+            bed.sleep(2)
+            assert (NOSPACE in bed.member.storage.alarms) == has_alarm
+        for once in "space exceeded", "is off", "starting defragment", "alarm remains until":
+            assert len(bed.logged(once)) == 1, once
+        bed.engine.size_bytes -= 1
+        bed.leader.machine.disk.min_fsync_s = 0.8  # longer than the interval between two polls
+        bed.sleep(4)
+        assert remediations(bed.member) == [
+            "cleared the NOSPACE alarm: the database is below its quota again"
+        ]
+        bed.leader.machine.disk.min_fsync_s = 0
+        bed.engine.size_bytes = 2000 * MIB
+        bed.compact()
+        assert NOSPACE not in bed.member.storage.alarms, "a compaction frees space"
+        bed.put()
+        assert NOSPACE in bed.member.storage.alarms
+
+
+def test_member_near_its_quota_compacts_before_that_is_due() -> None:
+    rule = "--auto-compaction-mode=revision", "--auto-compaction-retention=2"
+    with simulated_cluster(1, LARGE_QUOTA_FLAG, *rule) as bed:
+        bed.engine.size_bytes = 1000 * MIB
+        bed.put(4, size=9000)
+        assert bed.member.storage.keyspace.compacted_revision == 3
+        bed.engine.size_bytes += 1
+        bed.put(size=9000)
+        bed.sleep(2)
+        assert bed.logged("auto compaction")[-2:] == [
+            f"{step} auto compaction revision=4" for step in ("starting", "completed")
+        ]
+
+
+@pytest.mark.medium
+def test_each_alarm_leads_to_a_defragmentation_that_was_not_needed_before() -> None:
+    with simulated_cluster(1, LARGE_QUOTA_FLAG) as bed:
+        bed.engine.size_bytes = 100 * MIB
+        for count in 1, 2:
+            bed.put()
+            bed.compact()
+            bed.engine.size_bytes += 1000 * MIB
+            bed.engine.reclaimable_bytes = 1000 * MIB
+            bed.put(3, size=MIB)  # the size is checked at least every 2 MiB
+            bed.sleep(3)
+            assert bed.member.jobs.remediation_log.counts == {"reclaimed": count, "disarmed": count}

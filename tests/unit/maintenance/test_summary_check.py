@@ -8,6 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
+from rusd.maintenance.diagnostics import DoctorCheck
 from rusd.mvcc.store.errors import CorruptBackendError
 from rusd.node.snapshot.staging import UNCONFIRMED_FILE
 from rusd.pb import peer_pb2 as pb
@@ -21,6 +22,7 @@ from tests.support.inprocess_cluster import (
     stop_member,
 )
 from tests.support.inprocess_member import until
+from tests.unit.maintenance.testbed import simulated_cluster
 
 DIVERGENCES: dict[str, Callable[[ClusterMember], object]] = {
     "keys": lambda member: member.keyspace.state.keys.remove(b"k"),
@@ -184,3 +186,57 @@ async def test_no_snapshot_is_exchanged_until_the_differing_voter_stops(tmp_path
         cluster.heal()
         await cluster.catch_up_by_snapshot(3)
         assert cluster[3].keyspace.installed_snapshots
+
+
+@pytest.mark.medium
+def test_difference_is_logged_once_and_reported_until_the_voter_agrees() -> None:
+    with simulated_cluster(2) as bed:
+        (other,) = bed.followers
+        replica = other.opened.consensus.replica
+        bed.put()
+        other.opened.storage.keyspace.state.keys.remove(b"k")
+        bed.sleep(3)
+        expected = [
+            f"critical: member {replica.id:x} has other data at index {replica.applied_index} "
+            "(keys 0 there and 1 here)"
+        ]
+        assert bed.findings(DoctorCheck.CHECKSUMS) == expected
+        other.machine.paused_until = bed.world.now + 6
+        bed.sleep(5)
+        assert bed.findings(DoctorCheck.CHECKSUMS) == expected, "silence is no agreement"
+        assert len(bed.logged(f"the members' data differs error=member {replica.id:x}")) == 1
+        other.opened.storage.keyspace.state.keys.add(b"k")
+        bed.wait_for(lambda: not bed.findings(DoctorCheck.CHECKSUMS), "they agree")
+
+
+@pytest.mark.medium
+async def test_comparison_that_a_voter_has_missed_is_repeated(tmp_path: Path) -> None:
+    async with cluster_with_a_key(tmp_path) as cluster:
+        DIVERGENCES["keys"](cluster[3])
+        cluster.isolate(3)
+        assert await stopped_after_comparing(cluster) == []
+        cluster.heal()
+        assert await stopped_after_comparing(cluster) == [3]
+
+
+@pytest.mark.medium
+async def test_copy_is_not_confirmed_while_a_voter_differs(tmp_path: Path) -> None:
+    async with cluster_with_a_key(tmp_path) as cluster:
+        cluster[3].jobs.summary_checker.record_snapshot()
+        DIVERGENCES["keys"](cluster[2])
+        for _ in range(2):
+            assert await stopped_after_comparing(cluster) == []
+        cluster[2].keyspace.state.keys.add(b"k")
+        await cluster[3].jobs.summary_checker.compare()
+        assert not cluster[3].jobs.summary_checker.is_disputed()
+
+
+@pytest.mark.medium
+def test_stopping_members_compare_nothing() -> None:
+    with simulated_cluster(2) as bed:
+        for each in bed.members.values():
+            each.opened.jobs.stop()
+        bed.put()
+        bed.member.storage.keyspace.state.keys.remove(b"k")
+        bed.sleep(3)
+        assert not bed.logged("the members' data differs")

@@ -82,3 +82,22 @@ def test_fnv1a_matches_reference_vectors() -> None:
     assert fnv1a(b"") == 0xCBF29CE484222325
     assert fnv1a(b"a") == 0xAF63DC4C8601EC8C
     assert fnv1a(b"foobar") == 0x85944171F73967E8
+
+
+@pytest.mark.parametrize(("value_bytes", "max_node_pages"), [(10, 1), (600, 16)])
+def test_writer_fills_pages_but_keeps_nodes_small(
+    tmp_path: Path, value_bytes: int, max_node_pages: int
+) -> None:
+    """Etcd rewrites a whole node for each change."""
+    items = {b"%04d" % number: bytes(value_bytes) for number in range(3000)}
+    path = write_bbolt(tmp_path / "db", {b"name": items})
+    sizes: list[int] = []
+    with BboltDatabase(path) as database:
+        assert dict(database.items(b"name", lambda _, pages: sizes.append(pages))) == items
+    assert max(sizes) <= max_node_pages
+    assert path.stat().st_size < 1.15 * len(items) * (16 + 4 + value_bytes)
+
+
+def test_longest_keys_round_trip(tmp_path: Path) -> None:
+    buckets = {b"name": {bytes([number]) * MAX_KEY_BYTES: b"" for number in range(8)}}
+    assert read_bbolt(write_bbolt(tmp_path / "db", buckets)) == buckets
