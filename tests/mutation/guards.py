@@ -8,11 +8,17 @@ from typing import Final
 from tests.mutation.operators import ROOT, Kind, Mutant, mutants_of
 
 REVIEWED_SURVIVORS: Final = {
-    # These change only which failure is reported.
-    "rusd/extensions/archive/leader.py::_check": 1,
+    # It changes only which failure is reported.
     "rusd/extensions/archive/takeover.py::take_over_archive": 1,
-    # It verifies a base backup although nothing would be deleted.
-    "rusd/extensions/archive/retention.py::expired_objects": 1,
+    # These only cost time: a check before a read, and a read of events from the disk.
+    "rusd/client/attempts.py::_attempt_if_due": 1,
+    "rusd/mvcc/watch/hub.py::_start_broadcast": 1,
+    # It can only shorten the session's validity.
+    "rusd/client/session.py::_renew": 1,
+    # These are equivalent to the original.
+    "rusd/client/sync_client.py::__del__": 1,
+    "rusd/client/watch_stream.py::_on_events": 1,
+    "rusd/node/leadership/policy.py::_with_own_report": 1,
     # It keeps one more entry.
     "rusd/node/log_truncation.py::_truncate_wal": 1,
 }

@@ -70,16 +70,33 @@ def test_owner_learns_that_its_lock_was_released_for_it(
         lock.release()
 
 
+def test_lost_lock_does_not_hide_the_error_of_its_block(db: Client) -> None:
+    def work() -> None:
+        with db.lock("q", LONG_TTL) as lock:
+            db.delete(lock.key)
+            assert lock.wait_lost(WAIT_S)
+            raise ZeroDivisionError
+
+    with pytest.raises(ZeroDivisionError):
+        work()
+
+
+@pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")
 @blocking_only
 def test_dropped_lock_is_released_only_if_a_with_statement_missed_its_exit(db: Client) -> None:
     db.lock("acquired", LONG_TTL).acquire()
     db.lock("entered", LONG_TTL).__enter__()
+    assert callable(db.lock("never entered").__exit__)
+    with db.lock("reused", LONG_TTL) as lock:
+        pass
+    lock.acquire()
     lock = db.lock("q", LONG_TTL)
     _ = lock.__exit__, lock.__enter__()  # what a `with` statement begins with
     del lock, _
     wait_for_contenders(db, 0)
     assert db.lock("acquired").locked()
     assert db.lock("entered").locked()
+    assert db.lock("reused").locked()
 
 
 def test_locks_of_one_session_are_independent_and_need_no_threads(db: Client) -> None:

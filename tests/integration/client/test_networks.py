@@ -50,6 +50,8 @@ def test_slow_write_succeeds_after_the_client_has_moved_on(
     first.restore()
     assert put.result(WAIT_S).revision
     assert b"slow-value" not in second.sent
+    (old,) = [x for x, sent in first.sent_by_connection.copy().items() if b"slow-value" in sent]
+    wait_for(lambda: old.fileno() < 0, WAIT_S, "the unused connection to close")
 
 
 def test_slow_read_wins_against_its_hedge(

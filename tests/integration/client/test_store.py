@@ -70,9 +70,10 @@ def test_ranges_are_sorted_limited_and_counted(db: Client) -> None:
     )
 
 
-def test_scan_reads_all_pages_at_one_revision(db: Client) -> None:
+@pytest.mark.parametrize("latest", [0, -1])
+def test_scan_reads_all_pages_at_one_revision(db: Client, latest: int) -> None:
     db.txn(success=[Put(f"k{number}", "old") for number in range(7)])
-    scan = db.scan("k", page_size=2)
+    scan = db.scan("k", revision=latest, page_size=2)
     items = [next(scan)]
     db.txn(success=[Put("k5", "new"), Delete("k6"), Put("k7", "new")])
     items += scan

@@ -120,6 +120,14 @@ def test_progress_from_before_a_watch_does_not_skip_its_events(
         assert [event.revision for event in watch.poll(WAIT_S)] == [60]
 
 
+def test_progress_requested_after_a_watch_advances_it_in_a_quiet_store(
+    script: ScriptedWatchServer, client: Client
+) -> None:
+    watch = client.watch("k", start_revision=50)
+    script.send(-1, 100)
+    wait_for(lambda: not watch.poll(0) and watch.revision == 100, WAIT_S, "the progress")
+
+
 def test_progress_does_not_fill_the_buffer_of_a_quiet_watch(
     script: ScriptedWatchServer, client: Client
 ) -> None:

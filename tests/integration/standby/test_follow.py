@@ -156,6 +156,14 @@ def test_standby_compares_a_last_revision_that_only_deletes(lab: Lab, etcd: Memb
     assert keys_at(standby) == copy
 
 
+def test_standby_resumes_after_a_large_revision_that_ends_in_a_put(lab: Lab, etcd: Member) -> None:
+    put_many(etcd, ["z", *(f"k{n:04}" for n in range(1000))])
+    delete = rpc.RequestOp(request_delete_range={"key": b"k", "range_end": b"l"})
+    call(etcd, rpc.TxnRequest(success=[delete, rpc.RequestOp(request_put={"key": b"z"})]))
+    standby = lab.standby(etcd)
+    assert_same_history(etcd, standby, since=put(etcd, "next"))
+
+
 def test_standby_compares_a_last_revision_that_is_large(lab: Lab, etcd: Member) -> None:
     put_many(etcd, [f"k{n:04}" for n in range(1100)])
     roll_back = checkpoint(etcd)

@@ -37,7 +37,6 @@ from tests.support.standby.harness import (
 _LOCAL_READ = rpc.RangeRequest(key=b"app/1", serializable=True)
 
 
-@pytest.mark.soak
 def test_standby_without_users_yet_rejects_every_change(lab: Lab, etcd: Member) -> None:
     enable_auth(etcd)
     standby = lab.member(rusd_command(), f"--standby-of={etcd.client_url}", *lab.root_credentials())
@@ -61,14 +60,23 @@ def test_login_shows_at_once_that_the_source_has_enabled_auth(lab: Lab, etcd: Me
     call(etcd, rpc.AuthUserAddRequest(name="root", password="root"))
     call(etcd, rpc.AuthUserGrantRoleRequest(user="root", role="root"))
     standby = lab.standby(etcd, FORWARD, *lab.root_credentials())
+    block_snapshots(standby)  # it has the passwords already
     put(standby, "k", "old")
     call(etcd, rpc.AuthEnableRequest())
     put(etcd, "k", "secret", user="root")
     assert not is_accepted(standby, rpc.RangeRequest(key=b"k"))
     assert not is_accepted(standby, rpc.PutRequest(key=b"k"))
+    put(standby, "k", user="root")
 
 
-@pytest.mark.soak
+def test_new_user_needs_no_snapshot_while_auth_is_disabled(lab: Lab, etcd: Member) -> None:
+    standby = lab.standby(etcd)
+    block_snapshots(standby)
+    call(etcd, rpc.AuthUserAddRequest(name="app", password="app"))
+    wait_status(standby, lambda status: status.state.outdated_passwords_revision)
+    assert is_accepted(standby, _LOCAL_READ)
+
+
 def test_standby_without_credentials_closes_when_auth_is_enabled(lab: Lab, etcd: Member) -> None:
     standby = lab.standby(etcd)
     enable_auth(etcd)
@@ -222,11 +230,13 @@ def test_root_login_without_the_source_is_not_trusted_once_it_returns(
 def test_only_root_logs_in_with_outdated_passwords_and_no_source(lab: Lab, etcd: Member) -> None:
     enable_auth(etcd)
     standby = lab.standby(etcd, *lab.root_credentials())
+    token = log_in(standby, "app")
     block_snapshots(standby)
     call(etcd, rpc.AuthUserChangePasswordRequest(name="app", password="new"), "root")
     wait_status(standby, lambda status: status.state.outdated_passwords_revision, "root")
     etcd.kill()
     wait_status(standby, lambda status: not status.endpoint, "root")
+    assert "invalid auth token" in _error_with_token(standby, token, _LOCAL_READ)
     assert not is_accepted(standby, rpc.AuthenticateRequest(name="app", password="app"))
     assert not is_accepted(standby, _LOCAL_READ, "root", "wrong")
     call(standby, pb.PromoteRequest(force=True), "root")

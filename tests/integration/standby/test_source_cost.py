@@ -105,3 +105,4 @@ def test_rejected_login_is_not_repeated_for_each_call(lab: Lab, etcd: Member) ->
     for _ in range(30):
         assert not is_accepted(standby, pb.PromoteRequest(dry_run=True), "root")
     assert _calls(etcd, "Authenticate") - before < 15
+    assert is_accepted(standby, rpc.RangeRequest(key=b"app/1", serializable=True), "app")

@@ -21,6 +21,7 @@ from tests.support.standby.harness import (
     put,
     refusal,
     renew,
+    set_alarm,
     wait_status,
 )
 
@@ -111,6 +112,16 @@ def test_lease_expires_only_once_it_has_on_the_fenced_etcd(lab: Lab, etcd: Membe
     before_expiry = call(standby, rpc.StatusRequest()).header.revision - 1
     assert [kv.key for kv in keys_at(standby, before_expiry)] == [b"lock"]
     assert not wait_status(standby, lambda x: not x.state.inherited_leases_index).problem
+
+
+def test_lease_expires_if_the_former_source_has_revoked_it(lab: Lab, etcd: Member) -> None:
+    standby = lab.standby(etcd)
+    with _holding(etcd, "lock") as lease:
+        call(standby, pb.PromoteRequest(allow_source_clients=True))
+    for fence in corrupt_alarms(etcd):
+        set_alarm(etcd, fence, is_raised=False)
+    call(etcd, rpc.LeaseRevokeRequest(ID=lease))
+    _wait_for_expiry(standby, "lock")
 
 
 def test_client_that_stays_on_rusd_keeps_its_lock_after_a_promotion(lab: Lab) -> None:
