@@ -144,12 +144,6 @@ def pytest_pycollect_makemodule(
     return None if EXTENSIONS else _CoreOnlyModule.from_parent(parent, path=module_path)
 
 
-def pytest_collection_finish() -> None:
-    """Keeps the garbage collector from walking all modules in each of many tests."""
-    gc.collect()
-    gc.freeze()
-
-
 def pytest_sessionfinish(session: pytest.Session) -> None:
     """Fails a job in which no test has passed."""
     reporter = session.config.pluginmanager.get_plugin("terminalreporter")
@@ -178,6 +172,13 @@ def _isolated_session(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path
                 patch.setenv(name, f"{exempt},{_LOOPBACK}" if exempt else _LOOPBACK)
         patch.chdir(directory)
         yield directory
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _frozen_heap() -> None:
+    """Keeps each garbage collection from walking what earlier tests have imported or cached."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(autouse=True)
