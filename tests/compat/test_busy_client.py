@@ -35,6 +35,7 @@ def test_go_client_under_load_loses_nothing(
         stderr=subprocess.STDOUT,
         text=True,
         check=False,
+        timeout=seconds + 120,  # the Go client waits for a dead server forever
     )
     print(result.stdout)
     assert result.returncode == 0, result.stdout
