@@ -19,7 +19,7 @@ _REMAINING_CLIENTS_WARNING: Final = (
     " reads. Move them to this cluster first."
 )
 _AUTH_WARNING: Final = (
-    "While it is fenced, etcd 3.5 lets any client change users and roles. Let only this cluster"
+    "While it is fenced, etcd 3.5 may let any client change users and roles. Let only this cluster"
     " reach its client port, and stop it right after the promotion."
 )
 _QUOTA_WARNING: Final = (

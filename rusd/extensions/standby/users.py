@@ -125,7 +125,7 @@ def check_change_under_fence(
     was_fenced = has_begun_promotion or source.corrupt_alarms
     if source.has_fragile_fence and context.auth_version[1] and was_fenced:
         raise HistoryConflictError(
-            "the source's users or roles have changed during a promotion, when etcd 3.5 lets any"
+            "the source's users or roles have changed during a promotion, when etcd 3.5 may let any"
             " client change them; check them on the source, and then run `rusd standby follow`"
         )
 
