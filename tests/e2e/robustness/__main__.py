@@ -23,6 +23,8 @@ _TEST_PATTERNS: Final = (
     # The regression tests for etcd's known bugs that need no failpoint.
     "TestRobustnessRegression/^Issue(13766|15220|15271|20221)$",
 )
+_TIMEOUT_FLAG: Final = "-test.timeout=20m"
+"""etcd's tests wait for a dead cluster forever."""
 _PASS_LINE: Final = re.compile(r"--- PASS: Test\w+/(Issue\d+|\w+/\w+/\w+) ")
 _FAIL_LINE: Final = re.compile(r"--- FAIL: (\S+) ")
 
@@ -47,7 +49,7 @@ def main(minutes: float) -> None:
     while not passed or time.monotonic() < deadline:
         for test in _TEST_PATTERNS:
             log = directory / f"{passed.total()}.log"
-            run_test_binary(program, programs, log, f"-test.run={test}", **variables)
+            run_test_binary(program, programs, log, f"-test.run={test}", _TIMEOUT_FLAG, **variables)
             output = log.read_text(errors="replace")
             passed_names = _PASS_LINE.findall(output)
             if (failed := _FAIL_LINE.findall(output)) or not passed_names:
