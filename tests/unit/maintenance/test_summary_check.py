@@ -12,6 +12,7 @@ from rusd.maintenance.diagnostics import DoctorCheck
 from rusd.mvcc.store.errors import CorruptBackendError
 from rusd.node.snapshot.staging import UNCONFIRMED_FILE
 from rusd.pb import peer_pb2 as pb
+from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
 from rusd.peers.protocol import PeerMethod, encode_position
 from rusd.raft.message import Message, MessageKind, Snapshot
 from rusd.storage.quarantine import read_corruption_mark
@@ -239,4 +240,24 @@ def test_stopping_members_compare_nothing() -> None:
         bed.put()
         bed.member.storage.keyspace.state.keys.remove(b"k")
         bed.sleep(3)
+        assert not bed.logged("the members' data differs")
+
+
+@pytest.mark.medium
+def test_half_applied_entry_is_no_difference() -> None:
+    with simulated_cluster(3) as bed:
+        slow = bed.followers[0]
+        keyspace = slow.opened.storage.keyspace
+        for number in range(3000):
+            request = PutRequest(key=b"%d" % number).SerializeToString()
+            bed.leader.call("/etcdserverpb.KV/Put", request, lambda _: None)
+        bed.sleep(1)
+        for each in bed.members.values():
+            each.machine.disk.stalled_until = bed.world.now + 0.2  # so that requests share an entry
+        bed.put(5)
+        bed.send(DeleteRangeRequest(key=b"0", range_end=b"a"))
+        bed.wait_for(lambda: keyspace.consistent_index.requests, "only the puts are applied", 2)
+        slow.machine.disk.backend_stalled_until = bed.world.now + 60
+        bed.sleep(3)
+        assert keyspace.consistent_index.requests
         assert not bed.logged("the members' data differs")

@@ -231,6 +231,17 @@ async def test_stop_waits_one_second_for_unsent_bytes_and_accepts_nothing() -> N
 
 
 @in_virtual_time
+async def test_closing_connection_keeps_its_reason_if_it_is_reset() -> None:
+    async with scripted_member() as one:
+        wire = one.outbound(ConnectionType.BULK)
+        wire.is_stalled = True
+        one.peers.send([message(100)])
+        wire.get_protocol().close("first reason")
+        await wire.reset()
+        assert one.errors("lost connection") == ["first reason"]
+
+
+@in_virtual_time
 async def test_stopped_transport_frees_its_port() -> None:
     async with scripted_member() as one:
         (address,) = one.peers.addresses
