@@ -256,7 +256,8 @@ async def test_stream_is_bidirectional_from_first_byte() -> None:
         two.peers.register_stream_handler(ConnectionType.SNAPSHOT, greet)
         reader, writer = await one.peers.open_stream(2, ConnectionType.SNAPSHOT)
         sock = writer.get_extra_info("socket")
-        assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT) == 128 << 10
+        if hasattr(socket, "TCP_NOTSENT_LOWAT"):  # portable builds of Python lack it
+            assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT) == 128 << 10
         data = bytes(range(256)) * 4096
         writer.write(data)
         async with asyncio.timeout(TIMEOUT_S):
