@@ -66,6 +66,7 @@ def test_trace_is_rejected_if_tlc_reports_no_step(
     ],
 )
 @pytest.mark.extensions  # the simulator imports them
+@pytest.mark.medium
 def test_check_fails_without_java_or_the_expected_result(
     tmp_path: Path, check: str, tlc_output: str | None, error: str
 ) -> None:
