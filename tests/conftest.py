@@ -125,6 +125,12 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker(pytest.mark.skip("compiled code cannot be patched"))
 
 
+def require_extensions() -> None:
+    """Like the marker `extensions`, for a fixture or a helper."""
+    if not EXTENSIONS:
+        pytest.skip(_NO_EXTENSIONS)
+
+
 class _CoreOnlyModule(pytest.Module):
     """A test module that is skipped if it imports a deleted extension."""
 

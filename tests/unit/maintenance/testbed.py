@@ -4,9 +4,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-import pytest
-
-from rusd.extensions import EXTENSIONS
+from tests.conftest import require_extensions
 
 if TYPE_CHECKING:
     from tests.support.job_testbed import JobTestbed
@@ -17,8 +15,7 @@ RARE_TICKS = "--heartbeat-interval=5000", "--election-timeout=50000"
 
 @contextmanager
 def simulated_cluster(size: int, *flags: str) -> Iterator["JobTestbed"]:
-    if not EXTENSIONS:
-        pytest.skip("the extensions have been deleted")
+    require_extensions()
     from tests.support.job_testbed import JobTestbed
 
     bed = JobTestbed()

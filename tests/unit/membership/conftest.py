@@ -5,13 +5,12 @@ from collections.abc import Iterator
 
 import pytest
 
-from rusd.extensions import EXTENSIONS
+from tests.conftest import require_extensions
 
 
 @pytest.fixture
 def bed() -> Iterator[object]:
-    if not EXTENSIONS:
-        pytest.skip("the simulator needs the extensions, which `test-core` deletes")
+    require_extensions()  # the simulator imports them
     from tests.support.scripted_peers import ScriptedTestbed
 
     testbed = ScriptedTestbed()
