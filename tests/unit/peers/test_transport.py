@@ -781,6 +781,8 @@ async def test_send_queue_is_bounded_and_drops_excess(kind: MessageKind) -> None
         assert one.unreachable.count(2) > 100
         proxy.thaw()
         await eventually(lambda: len(two.received) > 20)
+        connections = one.peers._context.connections  # a queue that is still full would drop it
+        await eventually(lambda: not any(each.unsent_bytes for each in connections))
         one.peers.send([message])
         await eventually(lambda: message in two.received)
         # The messages arrive in order, except for those dropped when the queue was full.
