@@ -207,18 +207,21 @@ def reject_unsupported_variables(environ: Mapping[str, str]) -> None:
         raise ConfigError(f"{name} is not supported: {remedy}")
 
 
-def check_persistence(data_dir: Path, volumes: Volumes) -> None:
-    """Raises ConfigError if `data_dir` is on no volume, although one was mounted for the data.
+def check_persistence(flag: str, directory: Path, volumes: Volumes) -> None:
+    """Raises ConfigError if the directory of `flag` ("data-dir" or "wal-dir") is on no volume,
+    although one was mounted for it.
 
-    The images resolve a relative `data_dir` differently, and Bitnami's ignores ETCD_DATA_DIR.
+    The images resolve a relative path differently, and Bitnami's ignores ETCD_DATA_DIR.
     """
-    resolved = (each / data_dir for each in (volumes.root, volumes.bitnami_home, volumes.rusd))
-    intended = next(filter(volumes.is_persistent, (*resolved, volumes.bitnami)), None)
-    if intended is not None and not volumes.is_persistent(data_dir):
+    known = [each / directory for each in (volumes.root, volumes.bitnami_home, volumes.rusd)]
+    if flag == "data-dir":
+        known.append(volumes.bitnami)
+    intended = next(filter(volumes.is_persistent, known), None)
+    if intended is not None and not volumes.is_persistent(directory):
         raise ConfigError(
-            f"the data directory {data_dir.absolute()} would be lost with the container, because "
-            f"it is not on the volume: change it to {intended} (--data-dir, ETCD_DATA_DIR, or "
-            "data-dir in a configuration file such as etcd.yaml)"
+            f"the directory {directory.absolute()} would be lost with the container, because "
+            f"it is not on the volume: change it to {intended} (--{flag}, {_variable_of(flag)}, "
+            f"or {flag} in a configuration file such as etcd.yaml)"
         )
 
 
@@ -285,7 +288,9 @@ def _prepare_member(args: Sequence[str]) -> Path | None:
     # A standby starts empty on purpose, and copies etcd's data through the client API.
     if not config.standby_of:
         check_volumes(data_dir, volumes)
-    check_persistence(Path(config.data_dir), volumes)
+    check_persistence("data-dir", Path(config.data_dir), volumes)
+    if config.wal_dir:
+        check_persistence("wal-dir", Path(config.wal_dir), volumes)
     return data_dir
 
 

@@ -222,6 +222,12 @@ a relative data directory, before etcd 3.5.7:
     volumes: ["NAME:/data"]
   outcome: change it to /data
 
+a relative WAL directory, before etcd 3.5.7:
+  service:
+    command: etcd --data-dir /etcd/data --wal-dir etcd/wal
+    volumes: ["NAME:/etcd"]
+  outcome: change it to /etcd/wal
+
 Bitnami's configuration file:
   config:
     data-dir: /bitnami/etcd/data

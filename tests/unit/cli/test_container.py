@@ -4,6 +4,7 @@ import errno
 import os
 import subprocess
 import sys
+from itertools import product
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -155,15 +156,21 @@ def test_variables_of_bitnami_scripts_are_rejected(name: str, harmless: dict[str
         container.reject_unsupported_variables({name: "True"})
 
 
-@pytest.mark.parametrize("mounted", ["data", "opt/bitnami/etcd", "bitnami/etcd", "var/lib/rusd"])
-def test_data_dir_beside_its_volume_is_rejected(tmp_path: Path, mounted: str) -> None:
+@pytest.mark.parametrize(
+    ("flag", "mounted"),
+    [
+        *product(("data-dir", "wal-dir"), ("data", "opt/bitnami/etcd", "var/lib/rusd")),
+        ("data-dir", "bitnami/etcd"),
+    ],
+)
+def test_directory_beside_its_volume_is_rejected(tmp_path: Path, flag: str, mounted: str) -> None:
     def check(*mount_points: str) -> None:
         volumes = Volumes(frozenset(tmp_path / each for each in mount_points), tmp_path)
-        container.check_persistence(Path("data"), volumes)
+        container.check_persistence(flag, Path("data"), volumes)
 
     check("certificates")
     check(mounted, "var/lib/etcd")
-    with pytest.raises(ConfigError, match=f"change it to .*/{mounted}"):
+    with pytest.raises(ConfigError, match=f"change it to .*/{mounted}.*--{flag}"):
         check(mounted)
 
 
