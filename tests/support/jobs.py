@@ -105,7 +105,8 @@ _GUARD_TESTS: Final = (
     *(f"tests/integration/cluster/test_{name}.py"
       for name in ("conflicts", "object_store", "read_replica", "startup_guards")),
     *(f"tests/sim/test_{name}.py"
-      for name in ("leadership", "read_replicas", "removed_members", "resolutions", "statefulset")),
+      for name in ("leadership", "read_replicas", "removed_members", "resolutions", "scripts",
+                   "statefulset")),
 )  # fmt: skip
 """Where the safety guards are tested. Tracing all slow tests would take hours."""
 _KUBERNETES_NODE: Final = (

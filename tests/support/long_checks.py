@@ -63,8 +63,17 @@ class JobResult:
     def is_shortened(self) -> bool:
         return any(size < WHOLE_RUN_SIZES[name] for name, size in self.sizes.items())
 
+    @property
+    def is_whole(self) -> bool:
+        return not (self.filters or self.is_shortened)
+
     def covers(self, other: "JobResult") -> bool:
-        """Returns whether this run checked at least as much as `other`, and so may replace it."""
+        """Returns whether this later run replaces `other`.
+
+        A whole run replaces any pass. Otherwise, it must have checked at least as much.
+        """
+        if other.passed and self.is_whole:
+            return True
         return self.filters <= other.filters and all(
             size >= other.sizes[name] for name, size in self.sizes.items()
         )
@@ -200,7 +209,7 @@ def _summarize(parts: Mapping[str, list[JobResult]]) -> tuple[str, list[str]]:
 
 def _has_passed_whole(runs: list[JobResult]) -> bool:
     """`runs` are one part's current runs, of which the first has the greatest extent."""
-    return bool(runs) and runs[0].passed and not (runs[0].filters or runs[0].is_shortened)
+    return bool(runs) and runs[0].passed and runs[0].is_whole
 
 
 def _current_runs(runs: list[JobResult]) -> list[JobResult]:

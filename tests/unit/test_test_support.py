@@ -100,12 +100,13 @@ def test_only_jobs_that_ran_change_their_results(
         ("", "PYTEST_ADDOPTS=-kx", ["passed", "passed, filtered"]),
         ("MINUTES=2", "MINUTES=1.8", ["passed", "passed, shortened"]),
         ("MINUTES=0.8", "MINUTES=0.6", ["passed, shortened", "passed, shortened"]),
+        ("MINUTES=12", "MINUTES=2", ["passed"]),
         ("STORES=a", "STORES=b", ["passed, filtered", "passed, filtered"]),
         ("MINUTES=0.8", "MINUTES=0.8", ["passed, shortened"]),
         ("STORES=a MINUTES=0.8", "MINUTES=2", ["passed"]),
     ],
 )
-def test_job_result_replaces_only_runs_that_checked_no_more(
+def test_partial_run_replaces_only_runs_that_checked_no_more(
     first: str, second: str, shown: list[str], tmp_path: Path
 ) -> None:
     page = _new_page(tmp_path, {"a": ""})

@@ -42,7 +42,7 @@ prepare_lab() {  # fetches everything that needs a network, and creates the dire
         command -v "$program" >/dev/null || { echo "$program is not on PATH" >&2; exit 1; }
     done
     etcd=$(tests/fetch-etcd 3.7)
-    export PATH="$PWD/.venv/bin:$etcd:$PATH"
+    PATH=$(realpath "${VENV:-.venv}")/bin:$etcd:$PATH
     LABS=$(mktemp -d /tmp/rusd-lab-XXXXXX)
     trap 'rm -rf "$LABS"' EXIT
     key=$({ declare -f build_node_images; cat tests/e2e/containers/read-only-kernel; kubeadm version -o short
