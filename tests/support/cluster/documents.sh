@@ -14,6 +14,7 @@ mount --bind "$PWD/machine" /var/lib
 mount -o remount,bind,ro /
 cd "$PWD"
 export TMPDIR=$PWD/machine
+unset MAKEFLAGS VENV  # the pages use .venv, even if the tests were started with `make VENV=...`
 
 serve() {  # COMMAND...: starts it in the background, and waits until $ready servers are ready
     "$@" >> servers.log 2>&1 &
