@@ -70,7 +70,7 @@ class ServiceProbe:
             remedy = "Check its log, its disks and its connection to the leader"
             message = f"requests time out: {failure}"
             yield Finding(DoctorCheck.MEMBERS, Severity.CRITICAL, message, remedy)
-        if self._links.is_commit_stalled:
+        if self._links.stalled_index:
             message = "it is the leader, but no quorum stores its entries, so writes fail"
             remedy = "Check the voters' disks, and the links between them"
             yield Finding(DoctorCheck.QUORUM, Severity.CRITICAL, message, remedy)

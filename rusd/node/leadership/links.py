@@ -61,6 +61,7 @@ class LinkMonitor:
         self._tick_delays_s = deque([0.0], _SAMPLES)
         self._term_and_commit = 0, 0
         self._uncommitted_intervals = 0
+        self._stalled_term_and_index = 0, 0
         peers.register_rpc_handler(PeerMethod.LINK_PROBE, self._serve_probe)
 
     @property
@@ -94,13 +95,24 @@ class LinkMonitor:
         return is_current and self._uncommitted_intervals > self._stall_intervals
 
     @property
+    def stalled_index(self) -> int:
+        """On a leader, the last entry that a commit stall has held up, until it commits; else 0.
+
+        A disk or link that recovers only briefly commits the oldest entries, whose requests have
+        already timed out, so the first commit does not show that writes work again.
+        """
+        raw = self._replica.raw
+        term, index = self._stalled_term_and_index
+        return index if self._replica.is_leader and term == raw.term and index > raw.commit else 0
+
+    @property
     def write_obstacle(self) -> str:
         """Why writes through this member do not commit although it has a leader, or ""."""
         replica = self._replica
         if replica.disk_full_error is not None:
             return ""  # that has its own health check, which a caller may exclude
         link = self._links.get(replica.leader)
-        if self.is_commit_stalled or (link is not None and link.stalled_index > replica.raw.commit):
+        if self.stalled_index or (link is not None and link.stalled_index > replica.raw.commit):
             return "the leader cannot commit entries"
         return "the link to the leader is stalled" if self.is_stalled(replica.leader) else ""
 
@@ -116,6 +128,8 @@ class LinkMonitor:
             self._term_and_commit = (raw.term, raw.commit)
             self._uncommitted_intervals = 0
         self._uncommitted_intervals += self._replica.is_leader and raw.last_index > raw.commit
+        if self.is_commit_stalled:
+            self._stalled_term_and_index = raw.term, raw.last_index
         voters = raw.conf_state.voters
         wanted = [x for x in voters if x != raw.id and (raw.id in voters or x == raw.leader)]
         for member in [each for each in self._links if each not in wanted]:
@@ -151,7 +165,7 @@ class LinkMonitor:
         link.silent_intervals = 0
 
     async def _serve_probe(self, _member: int, _padding: bytes) -> bytes:
-        return (self._replica.raw.commit + 1).to_bytes(8) if self.is_commit_stalled else b""
+        return self.stalled_index.to_bytes(8) if self.stalled_index else b""
 
     async def run_trial(self, size_bytes: int) -> dict[int, float]:
         """Returns the `round_trips_s` of the links that carry four times `size_bytes` in a second.

@@ -140,9 +140,9 @@ async def test_local_delay_covers_late_ticks_and_long_iterations(
     assert links.monitor.local_delay_s == delay_s
 
 
-@pytest.mark.parametrize("change", [{"commit": COMMIT + 1}, {"term": 2}, {"leader": 2}])
+@pytest.mark.parametrize("change", [{"commit": COMMIT + 2}, {"term": 2}, {"leader": 2}])
 @in_virtual_time
-async def test_leader_reports_stalled_commit_index_until_it_moves(change: dict[str, int]) -> None:
+async def test_leader_reports_a_stall_until_its_backlog_commits(change: dict[str, int]) -> None:
     links = Links(leader=1)
 
     async def state() -> tuple[str, bytes]:
@@ -154,7 +154,12 @@ async def test_leader_reports_stalled_commit_index_until_it_moves(change: dict[s
     await links.tick(3)
     assert await state() == ("", b"")
     await links.tick()
-    assert await state() == ("the leader cannot commit entries", b"\0\0\0\0\0\0\0\x0b")
+    assert await state() == ("the leader cannot commit entries", b"\0\0\0\0\0\0\0\x0c")
+    links.replica.raw.commit += 1
+    links.replica.raw.last_index += 1  # under load, some entry is always pending
+    await links.tick()
+    assert await state() == ("the leader cannot commit entries", b"\0\0\0\0\0\0\0\x0c")
+    assert not links.monitor.is_commit_stalled
     vars(links.replica.raw).update(change)
     assert await state() == ("", b"")
     await links.tick(3)
