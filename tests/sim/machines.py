@@ -17,6 +17,7 @@ from asyncio import events
 from collections import Counter, deque
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
+from contextlib import suppress
 from functools import partial
 from math import inf
 from pathlib import Path
@@ -52,6 +53,8 @@ class World:
         self.salt_rng = Random(seed)
         """Draws the salts of WAL segments, which do not affect the course of a run."""
         self.machines: list[Machine] = []
+        self.killed_tasks: list[asyncio.Task[Any]] = []
+        """Kept from the garbage collector, which would run their cleanup on a live machine."""
         self.steps = 0
         self.counts: Counter[str] = Counter()
         """How often each event has occurred. A fault's effect is counted where it hits a member."""
@@ -112,6 +115,14 @@ class World:
                 return False
             self.run(min(until, self.now + 0.05))
         return True
+
+    def unwind_killed_tasks(self) -> None:
+        """Runs the cleanup of the closed machines' tasks. Call it once the run has ended."""
+        while self.killed_tasks:
+            coroutine = self.killed_tasks.pop().get_coro()
+            with suppress(asyncio.CancelledError, Exception):  # it has no event loop or files left
+                while coroutine:
+                    coroutine.throw(asyncio.CancelledError())
 
 
 class Machine:
@@ -203,6 +214,7 @@ class Machine:
             fiber.throw()
         for task in asyncio.all_tasks(self.loop):
             task._log_destroy_pending = False  # type: ignore[attr-defined]
+            self.world.killed_tasks.append(task)
 
     # Threads.
 

@@ -2,6 +2,7 @@
 deterministic.
 """
 
+import gc
 import os
 import subprocess
 import sys
@@ -100,6 +101,27 @@ def test_exit_of_a_thread_does_not_wake_the_thread_that_started_it() -> None:
     world.run(5)
     machine.close()
     assert woken_at == [2.0]
+
+
+def test_garbage_collector_runs_no_cleanup_of_a_closed_machine() -> None:
+    world = World(0)
+    machine = Machine(world, "m")
+    cleanups = list[str]()
+
+    async def work() -> None:
+        try:
+            await machine.loop.create_future()
+        finally:
+            cleanups.append("done")
+
+    task = machine.loop.create_task(work())
+    world.run(1)
+    machine.close()
+    del task
+    gc.collect()
+    assert not cleanups
+    world.unwind_killed_tasks()
+    assert cleanups == ["done"]
 
 
 def _run_simulator(*arguments: str, hash_seed: str = "0") -> "subprocess.CompletedProcess[str]":

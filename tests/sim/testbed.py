@@ -180,6 +180,7 @@ class ClusterTestbed:
                 self.counts["seconds"] += int(self.world.now)
                 for member in (*self.members.values(), *self.retired):
                     member.close()
+                self.world.unwind_killed_tasks()
 
     # Time and situations.
 

@@ -1,9 +1,8 @@
 """Archiving members on virtual time, for tests of what they upload and report, and when."""
 
-import asyncio
 import re
 from collections.abc import Coroutine, Iterator, Sequence
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from itertools import pairwise
 from typing import Any, TypeVar
@@ -54,20 +53,9 @@ class ArchiveTestbed(ClusterTestbed):
         self.blocked = ""
         """A pattern for the requests that wait."""
         self._contexts: list[ArchiveContext] = []
-        self._loops: list[asyncio.AbstractEventLoop] = []
 
     def member_settings(self) -> MemberSettings:
         return MemberSettings(archive=self.limits, keyspace=self.keyspace_limits)
-
-    def on_member_open(self, simulated: SimulatedMember) -> None:
-        self._loops.append(simulated.machine.loop)
-
-    def unwind_tasks(self) -> None:
-        """Ends the tasks of closed members, whose cleanup would otherwise run in a later test."""
-        for task in [task for loop in self._loops for task in asyncio.all_tasks(loop)]:
-            with suppress(asyncio.CancelledError, Exception):
-                while coroutine := task.get_coro():
-                    coroutine.throw(asyncio.CancelledError())
 
     def check_log_line(self, member: SimulatedMember, level: str, text: str) -> None:
         self.events.append((self.time, f"{member} {level} {text}"))

@@ -26,4 +26,3 @@ def bed(monkeypatch: pytest.MonkeyPatch) -> Iterator[ArchiveTestbed]:
     monkeypatch.setattr(extension, "ArchiveContext", bed.create_context)
     with bed.running():
         yield bed
-    bed.unwind_tasks()
