@@ -62,6 +62,10 @@ class LinkMonitor:
         self._term_and_commit = 0, 0
         self._uncommitted_intervals = 0
         self._stalled_term_and_index = 0, 0
+        self._is_cut_off = False
+        """Whether the link to a leader has stalled, and none has proved to work since. The fault
+        may be at this end, so a leader change does not clear it.
+        """
         peers.register_rpc_handler(PeerMethod.LINK_PROBE, self._serve_probe)
 
     @property
@@ -114,7 +118,10 @@ class LinkMonitor:
         link = self._links.get(replica.leader)
         if self.stalled_index or (link is not None and link.stalled_index > replica.raw.commit):
             return "the leader cannot commit entries"
-        return "the link to the leader is stalled" if self.is_stalled(replica.leader) else ""
+        is_cut_off = self._is_cut_off and replica.leader and not replica.is_leader
+        if is_cut_off or self.is_stalled(replica.leader):
+            return "the link to the leader is stalled"
+        return ""
 
     def tick(self) -> None:
         """Sends the probes that are due. Call it every `PROBE_INTERVAL_S`."""
@@ -139,6 +146,8 @@ class LinkMonitor:
             link.silent_intervals += 1
             if link.probe is None or link.probe.done():
                 self.probe_now(member)
+        self._is_cut_off |= self.is_stalled(raw.leader)
+        self._is_cut_off &= not self._replica.is_leader
 
     def probe_now(self, member: int) -> None:
         """Replaces the pending probe of a monitored link, for example after a reconnection."""
@@ -153,13 +162,18 @@ class LinkMonitor:
 
     async def _probe(self, member: int, link: _Link) -> None:
         # A new connection through an MTU black hole works until its first large write.
-        padding = bytes(MIN_TRIAL_BYTES if link.silent_intervals > _MAX_UNPADDED_INTERVALS else 0)
+        is_suspect = link.silent_intervals > _MAX_UNPADDED_INTERVALS or (
+            self._is_cut_off and member == self._replica.leader
+        )
+        padding = bytes(MIN_TRIAL_BYTES if is_suspect else 0)
         sent_at = self._loop.time()
         timeout_s = self.stall_timeout_s + PROBE_INTERVAL_S / 2
         try:
             response = await self._peers.call(member, PeerMethod.LINK_PROBE, padding, timeout_s)
         except PEER_CALL_ERRORS:
             return
+        if member == self._replica.leader and (is_suspect or self.is_stalled(member)):
+            self._is_cut_off = False
         link.round_trips_s.append(self._loop.time() - sent_at)
         link.stalled_index = int.from_bytes(response[:8])
         link.silent_intervals = 0

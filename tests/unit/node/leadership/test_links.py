@@ -84,6 +84,32 @@ async def test_silent_link_is_stalled_until_a_padded_probe_passes(
         assert links.probes[2] == [(start_s, 0), (start_s + stall_s + 1, MIN_TRIAL_BYTES)]
 
 
+@pytest.mark.parametrize("conf_state", [ConfState((1, 2, 3), ()), ConfState((2, 3), (1,))])
+@in_virtual_time
+async def test_stall_outlasts_a_leader_change_until_a_padded_probe_passes(
+    conf_state: ConfState,
+) -> None:
+    links = Links()
+    links.replica.raw.conf_state = conf_state
+    links.delays_s[2] = inf
+    await links.tick(4)
+    links.replica.elect(3)
+    assert links.monitor.write_obstacle == "the link to the leader is stalled"
+    await links.tick()
+    assert (links.monitor.write_obstacle, links.probes[3][-1]) == ("", (4, MIN_TRIAL_BYTES))
+
+
+@in_virtual_time
+async def test_own_leadership_ends_the_stall_of_the_link_to_the_leader() -> None:
+    links = Links()
+    links.delays_s[2] = inf
+    await links.tick(4)
+    for leader in 1, 3:
+        links.replica.elect(leader)
+        assert links.monitor.write_obstacle == ""
+        await links.tick()
+
+
 @in_virtual_time
 async def test_probe_now_replaces_the_pending_probe_of_a_monitored_link() -> None:
     links = Links()
