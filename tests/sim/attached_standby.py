@@ -64,6 +64,9 @@ class AttachedStandby:
         """Requires that the standby has the healed cluster's state, that it can be promoted, and
         that the cluster then follows it.
         """
+        # After four reseedings, a standby waits until the operator has deleted the previous copies.
+        for copy in self._member.directory.glob("standby/before-reseed-*.db"):
+            copy.unlink()
         # A standby uses only the endpoints that it was given, so one of them needs a quorum.
         if set(self._connected_names()).isdisjoint(self._source_names):
             self._call(pb.FollowRequest(remote=pb.Remote(endpoints=self._endpoints())))

@@ -472,12 +472,16 @@ class SimulatedCluster(ClusterTestbed):
             self.count("diverged")
 
     def _is_rejoin_blocked(self) -> bool:
-        """Whether a process waits without its data, and too few voters run to replace it."""
+        """Whether a process waits without its data, and too few voters work to replace it."""
         lost = self._member_with_lost_disk
         if lost is None or not lost.is_running or lost.member is not None:
             return False
         voters = [self.members[name] for name in self.members.keys() - self._read_replica_names]
-        return 2 * sum(each.is_running for each in voters if each is not lost) <= len(voters)
+        disks = [each.machine.disk for each in voters if each.is_running and each is not lost]
+        working = sum(
+            max(x.stalled_until, x.backend_stalled_until) <= self.world.now for x in disks
+        )
+        return 2 * working <= len(voters)
 
     def _is_removed(self, simulated: SimulatedMember) -> bool:
         """Whether another member has applied this member's removal."""

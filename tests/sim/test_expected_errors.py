@@ -41,8 +41,19 @@ class _ReportWithoutWaitingMember(_BlockedRejoin):
         self._report()
 
 
-def test_member_may_report_a_peer_that_cannot_rejoin_without_a_quorum() -> None:
-    cluster = _BlockedRejoin(0, None, **BASE_SCHEDULE)
+class _ReportWithStalledVoter(_BlockedRejoin):
+    def run_faults(self) -> None:
+        self._restart_empty()
+        self._stall_backend(self.members["m1"], 1)
+        self._report()
+        self.heal_and_check()
+
+
+@pytest.mark.parametrize("scenario", [_BlockedRejoin, _ReportWithStalledVoter])
+def test_member_may_report_a_peer_that_cannot_rejoin_without_a_quorum(
+    scenario: type[SimulatedCluster],
+) -> None:
+    cluster = scenario(0, None, **BASE_SCHEDULE)
     with ignore_killed_coroutines():
         cluster.run()
     assert cluster.counts["blocked rejoins"]
