@@ -21,7 +21,8 @@ jobs:
             disk-faults/apply disk-faults/archive disk-faults/archive-restore disk-faults/backup disk-faults/bootstrap
             disk-faults/compaction disk-faults/defragmentation disk-faults/lists disk-faults/restore disk-faults/scrub
             disk-faults/snapshot-install disk-faults/snapshot-send disk-faults/startup disk-faults/wal-rotation disk-faults/watch
-          - all-features client-faults
+          - all-features/all
+          - all-features/plain client-faults
           - tests
           - mutations load client-versions wheel
           - compat/kv compat/3.5
