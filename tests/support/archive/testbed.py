@@ -57,6 +57,9 @@ class ArchiveTestbed(ClusterTestbed):
     def member_settings(self) -> MemberSettings:
         return MemberSettings(archive=self.limits, keyspace=self.keyspace_limits)
 
+    def on_member_open(self, simulated: SimulatedMember) -> None:
+        """Attaches no safety checker, which needs a new key for each write."""
+
     def check_log_line(self, member: SimulatedMember, level: str, text: str) -> None:
         self.events.append((self.time, f"{member} {level} {text}"))
         if self.error is StoreError:
