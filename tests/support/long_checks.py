@@ -68,12 +68,7 @@ class JobResult:
         return not (self.filters or self.is_shortened)
 
     def covers(self, other: "JobResult") -> bool:
-        """Returns whether this later run replaces `other`.
-
-        A whole run replaces any pass. Otherwise, it must have checked at least as much.
-        """
-        if other.passed and self.is_whole:
-            return True
+        """Returns whether this run checked at least as much as `other`, and so may replace it."""
         return self.filters <= other.filters and all(
             size >= other.sizes[name] for name, size in self.sizes.items()
         )
@@ -213,11 +208,13 @@ def _has_passed_whole(runs: list[JobResult]) -> bool:
 
 
 def _current_runs(runs: list[JobResult]) -> list[JobResult]:
-    """Returns the runs that no later run has replaced."""
+    """Returns the runs that no later run has replaced. A whole run also replaces a longer pass."""
     return [
         run
         for index, run in enumerate(runs)
-        if not any(later.covers(run) for later in runs[index + 1 :])
+        if not any(
+            later.covers(run) or (run.passed and later.is_whole) for later in runs[index + 1 :]
+        )
     ]
 
 

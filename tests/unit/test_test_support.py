@@ -136,6 +136,13 @@ def test_failure_stays_recorded_and_is_shown_until_a_pass_covers_it(
     assert [run["passed"] for run in recorded["a"]] == [False, False, True]
 
 
+def test_failure_that_a_long_pass_has_covered_stays_replaced(tmp_path: Path) -> None:
+    page = _new_page(tmp_path, {"a": ""})
+    for program in "false", "true":
+        _run_with("MINUTES=12", program, page)
+    assert _run_with("MINUTES=2", "true", page) == ["passed"]
+
+
 def test_job_has_passed_only_when_all_its_parts_have(tmp_path: Path) -> None:
     jobs = {"a/1": _job("true"), "a/2": _job("false"), "ab": _job("true")}
     page = _new_page(tmp_path, dict.fromkeys(jobs, "x"))
