@@ -14,7 +14,7 @@ from pathlib import Path
 
 import click
 
-from tests.e2e.suites.exceptions import EXCLUDED_TESTS, KNOWN_FAILURES, NEED_BOOTSTRAP_BY_QUORUM
+from tests.e2e.suites.exceptions import EXCLUDED_TESTS, KNOWN_FAILURES, REQUIRED_VARIABLES
 from tests.e2e.suites.programs import path_from_script, rusd_as_etcd
 from tests.e2e.suites.run import SuiteTest, all_tests, run_suite_test
 
@@ -37,12 +37,11 @@ def main(only: str, jobs: int, quick: bool) -> None:
     etcd = path_from_script("fetch-etcd", "3.7")
     directory = Path(tempfile.mkdtemp(prefix="rusd-suites-"))
     print(f"logs: {directory}", flush=True)
-    default = rusd_as_etcd(directory / "programs", etcd)
-    by_quorum = rusd_as_etcd(directory / "by-quorum", etcd, "ETCD_INITIAL_CLUSTER_BOOTSTRAP=quorum")
     results = defaultdict[tuple[bool, bool], list[str]](list)
 
     def compare(test: SuiteTest) -> None:
-        rusd = by_quorum if test.name in NEED_BOOTSTRAP_BY_QUORUM else default
+        programs = directory / f"{test.suite}.{test.name}.programs"
+        rusd = rusd_as_etcd(programs, etcd, *REQUIRED_VARIABLES.get(test.name, ()))
         by_rusd = run_suite_test(test, suites, rusd, directory / f"{test.name}.rusd")
         by_etcd = (quick and by_rusd) or run_suite_test(
             test, suites, etcd, directory / f"{test.name}.etcd"

@@ -1,10 +1,11 @@
 """Tests in etcd's suites that do not apply to rusd or are known to fail, with the reasons."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 _OPENS_BACKEND_FILE = "opens etcd's bbolt backend file"
 _NEEDS_GRPC_PROXY = "starts etcd's gRPC proxy, which rusd does not have"
+_BOOTSTRAP_BY_QUORUM = "ETCD_INITIAL_CLUSTER_BOOTSTRAP=quorum"
 
 EXCLUDED_TESTS: Final[Mapping[str, str]] = {
     "TestAuthority": "reads the debug output of Go's HTTP/2 library",
@@ -27,10 +28,15 @@ EXCLUDED_TESTS: Final[Mapping[str, str]] = {
 }
 """Tests and subtests that are not run, with the reasons."""
 
-NEED_BOOTSTRAP_BY_QUORUM: Final = frozenset(
-    ("TestEtcdPeerCNAuth", "TestEtcdPeerMultiCNAuth", "TestEtcdPeerNameAuth")
-)
-"""Tests in which an initial member never joins. They get `--initial-cluster-bootstrap=quorum`."""
+REQUIRED_VARIABLES: Final[Mapping[str, Sequence[str]]] = {
+    # It fails if the member clears the NOSPACE alarm before the test does.
+    "TestAlarm": ["ETCD_RECLAIM_SPACE=false"],
+    # In these, an initial member never joins.
+    "TestEtcdPeerCNAuth": [_BOOTSTRAP_BY_QUORUM],
+    "TestEtcdPeerMultiCNAuth": [_BOOTSTRAP_BY_QUORUM],
+    "TestEtcdPeerNameAuth": [_BOOTSTRAP_BY_QUORUM],
+}
+"""Tests that need etcd's behaviour where rusd's default differs, with the variables for it."""
 
 KNOWN_FAILURES: Final[Mapping[str, str]] = {
     "TestCtlV3SnapshotVersion": "snapshots report 3.6, not 3.7, so that etcd 3.6 can restore them",
