@@ -1,5 +1,6 @@
 """Slow links, names with several addresses, and `etcd grpc-proxy`."""
 
+import gc
 import socket
 import subprocess
 from collections.abc import Iterator
@@ -51,7 +52,12 @@ def test_slow_write_succeeds_after_the_client_has_moved_on(
     assert put.result(WAIT_S).revision
     assert b"slow-value" not in second.sent
     (old,) = [x for x, sent in first.sent_by_connection.copy().items() if b"slow-value" in sent]
-    wait_for(lambda: old.fileno() < 0, WAIT_S, "the unused connection to close")
+
+    def is_closed() -> bool:
+        gc.collect()  # In grpcio 1.49, a finished asyncio call holds its connection until then.
+        return old.fileno() < 0
+
+    wait_for(is_closed, WAIT_S, "the unused connection to close")
 
 
 def test_slow_read_wins_against_its_hedge(
