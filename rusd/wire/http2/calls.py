@@ -840,15 +840,13 @@ class CallTable:
         self.congested_streams[stream] = None
 
     def notify_writable(self) -> None:
-        """Calls `StreamHandler.writable` for each congested stream whose unsent data has drained to
+        """Calls `StreamHandler.writable` for each congested stream whose send queue has drained to
         the low-water mark.
         """
-        low = self.limits.stream_low_water
-        unsent = self.unsent_bytes
-        if unsent > low or self.is_over_share:
+        if self.is_over_share:
             return
         for stream in list(self.congested_streams):
-            if stream.send_queue.size + unsent <= low:
+            if stream.send_queue.size <= self.limits.stream_low_water:
                 del self.congested_streams[stream]
                 if stream.handler is not None:
                     self.invoke_handler(stream, stream.handler.writable)

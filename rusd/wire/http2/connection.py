@@ -509,7 +509,6 @@ class Http2Connection:
         # uvloop's transports have the methods of asyncio.Transport without being one.
         self.calls.transport = transport = cast(asyncio.Transport, transport)
         self.calls.remote = remote_address(transport)
-        # At the streams' low-water mark, so that `resume_writing` resumes every congested stream.
         limits = self._limits
         low = limits.stream_low_water
         transport.set_write_buffer_limits(low, low // 2)
@@ -576,7 +575,6 @@ class Http2Connection:
         self._owner.on_buffered(0)
         self._resume_reading()
         self._outbound_flow.send_blocked_streams()
-        self.calls.notify_writable()
 
     def _pause_reading(self) -> None:
         transport = self.calls.transport

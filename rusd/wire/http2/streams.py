@@ -260,20 +260,15 @@ class Stream(OpenCall):
         return self.handler is not None and self.reader.has_message and not self.is_backpressured
 
     @property
-    def backlog_bytes(self) -> int:
-        """Bytes ahead of this stream's next message: its own send queue, plus the connection's
-        unsent bytes.
-        """
-        return self.send_queue.size + self.connection.unsent_bytes
-
-    @property
     def congested(self) -> bool:
-        """Whether more than `stream_high_water` bytes are waiting to be sent ahead of this stream's
-        next message or, while memory is tight, on its whole connection. If so, the handler's
-        `writable` is called once they have drained.
+        """Whether more than `stream_high_water` bytes are queued on this stream or, while memory is
+        tight, on its whole connection. If so, the handler's `writable` is called once they have
+        drained.
+
+        The transport's buffer does not count, because other calls can keep it full indefinitely.
         """
         calls = self.connection
-        if self.backlog_bytes <= calls.limits.stream_high_water and not calls.is_over_share:
+        if self.send_queue.size <= calls.limits.stream_high_water and not calls.is_over_share:
             return False
         self.connection.mark_congested(self)
         return True

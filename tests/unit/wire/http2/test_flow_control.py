@@ -83,21 +83,38 @@ async def test_stream_is_congested_between_its_water_marks() -> None:
     stream.send(bytes(995))
     await client.read()
     assert (stream.congested, client.events()) == (False, ["open"])
-    client.transport.unread = 1
+    await client.send(encode_window_update(1, 4))
+    stream.send(b"")
     assert stream.congested
-    for increment, events in ((500, []), (1, ["writable"]), (499, [])):
+    for increment, events in ((500, []), (1, ["writable"]), (500, [])):
         await client.send(encode_window_update(1, increment))
         assert client.events() == events
     client.transport.unread = 50_000
     client.connection.pause_writing()
-    assert stream.congested
     assert min(client.connection.buffered_bytes, client.memory.used_bytes) > 50_000
-    await client.send(encode_window_update(1, 5))
-    stream.send(b"")
-    assert await client.read() == []
+    await client.send(encode_window_update(1, 1001))
+    stream.send(bytes(996))
+    assert (stream.congested, await client.read()) == (True, [])
     client.transport.unread = 0
     client.connection.resume_writing()
-    assert (client.events(), await client.read()) == (["writable"], ["DATA 1 5"])
+    assert (await client.read(), client.events()) == (["DATA 1 1001"], ["writable"])
+
+
+@in_virtual_time
+async def test_large_response_to_a_slow_reader_does_not_pause_another_stream() -> None:
+    client = ScriptedClient(window=8 * MIB)
+    client.transport.unread = MIB + 1
+    client.connection.pause_writing()
+    await client.send(MAX_WINDOW_UPDATE, headers(1, "Silent"), call(3, "Large", b"5000000"))
+    (stream,) = client.service.streams
+    assert (stream.congested, client.events()) == (False, ["open"])
+    stream.send(bytes(MIB))
+    assert stream.congested
+    for events in ([], ["writable"]):  # each stream gets half of a flush
+        client.connection.resume_writing()
+        client.connection.pause_writing()
+        assert "HEADERS 3 OK end" not in await client.read()
+        assert client.events() == events
 
 
 @in_virtual_time

@@ -212,9 +212,11 @@ async def test_streamed_response_pauses_and_is_reset_if_it_fails(
     await client.send(call(1, "", b"", *fields))
     (exchange,) = handler.open
     exchange.begin(200, [])
+    client.connection.pause_writing()
     exchange.write(bytes(1000))
     has_body = method == "GET"
     assert exchange.congested == has_body
+    client.connection.resume_writing()
     assert await client.read() == ["HEADERS 1 200"] + ["DATA 1 1000"] * has_body
     assert await client.read(after_s=2) == ["RST_STREAM 1 INTERNAL_ERROR"]
     exchange.write(b"too late")

@@ -119,7 +119,7 @@ def test_congested_stream_is_notified_when_writable() -> None:
         client.sync()
         assert min([left, *(int(text) for _, text in list(service.events.queue))]) >= 80
         stream = service.streams[-1]
-        assert 40_000 < running.run(lambda: stream.backlog_bytes) < 120_000
+        assert 40_000 < running.run(lambda: stream.send_queue.size) < 120_000
         client.send(
             frames.encode_window_update(0, 1 << 30), frames.encode_window_update(stream_id, 1 << 30)
         )
@@ -142,7 +142,7 @@ def test_stream_is_congested_while_client_does_not_read() -> None:
         _, left = service.events.get(timeout=TIMEOUT_S)
         assert int(left) > 0, "20 MB were sent without backpressure"
         stream = service.streams[-1]
-        assert running.run(lambda: stream.backlog_bytes) < 150_000
+        assert running.run(lambda: stream.send_queue.size) < 120_000
         assert client.read_response(stream_id).messages == [bytes(10000)] * 2000
 
 
