@@ -14,7 +14,12 @@ from pathlib import Path
 
 import click
 
-from tests.e2e.suites.exceptions import EXCLUDED_TESTS, KNOWN_FAILURES, REQUIRED_VARIABLES
+from tests.e2e.suites.exceptions import (
+    EXCLUDED_TESTS,
+    KNOWN_FAILURES,
+    REQUIRED_VARIABLES,
+    SERIAL_TESTS,
+)
 from tests.e2e.suites.programs import path_from_script, rusd_as_etcd
 from tests.e2e.suites.run import SuiteTest, all_tests, run_suite_test
 
@@ -51,8 +56,12 @@ def main(only: str, jobs: int, quick: bool) -> None:
         print(f"{test.name}: passed by {_OUTCOME_LABELS[passed]}", flush=True)
 
     tests = [test for test in all_tests(suites) if re.search(only, test.name)]
+    tests = [test for test in tests if test.name not in EXCLUDED_TESTS]
+    for test in tests:
+        if test.name in SERIAL_TESTS:
+            compare(test)
     with ThreadPoolExecutor(jobs) as pool:
-        list(pool.map(compare, (test for test in tests if test.name not in EXCLUDED_TESTS)))
+        list(pool.map(compare, (test for test in tests if test.name not in SERIAL_TESTS)))
     print(f"\n{len(EXCLUDED_TESTS)} excluded:\n{_format_reasons(EXCLUDED_TESTS)}\n")
     for passed, label in _OUTCOME_LABELS.items():
         print(f"{len(results[passed])} passed by {label}")

@@ -38,6 +38,13 @@ REQUIRED_VARIABLES: Final[Mapping[str, Sequence[str]]] = {
 }
 """Tests that need etcd's behaviour where rusd's default differs, with the variables for it."""
 
+SERIAL_TESTS: Final = (
+    "TestWatchDelayForEvent",
+    "TestWatchDelayForManualProgressNotification",
+    "TestWatchDelayForPeriodicProgressNotification",
+)
+"""Tests that limit latency while they saturate the CPU. With two at once, etcd can fail too."""
+
 KNOWN_FAILURES: Final[Mapping[str, str]] = {
     "TestCtlV3SnapshotVersion": "snapshots report 3.6, not 3.7, so that etcd 3.6 can restore them",
     "TestCurlV3MaintenanceDowngrade": "the error says that there is nothing to downgrade",
