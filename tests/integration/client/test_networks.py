@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import grpc
 import pytest
 
 from rusd.client import Client, UnavailableError, attempts, transport
@@ -54,7 +55,8 @@ def test_slow_write_succeeds_after_the_client_has_moved_on(
     (old,) = [x for x, sent in first.sent_by_connection.copy().items() if b"slow-value" in sent]
 
     def is_closed() -> bool:
-        gc.collect()  # In grpcio 1.49, a finished asyncio call holds its connection until then.
+        if grpc.__version__.startswith("1.49."):
+            gc.collect()  # a finished asyncio call holds its connection until then
         return old.fileno() < 0
 
     wait_for(is_closed, WAIT_S, "the unused connection to close")
