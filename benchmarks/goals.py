@@ -405,6 +405,7 @@ DEFICIT_CAUSES: Final = {
     "fleet-watch": _UNBATCHED,
     "10m-disk": "A value below 1 KiB is stored twice, to save a lookup.",
     "10m-snapshot": "etcd sends its file as it is. rusd reads its events twice to convert them.",
+    "p99-quiet": "Unknown. The two were level in an earlier run.",
     "worst-quiet": "Unknown. rusd has led in other runs.",
     "restart-all": "Each member starts Python and imports its modules.",
     "worst-compact": "Unknown. In 16 rounds, rusd's maximum ranged from 24 to 381 ms.",
