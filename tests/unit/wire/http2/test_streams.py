@@ -143,6 +143,8 @@ def test_stream_is_congested_while_client_does_not_read() -> None:
         assert int(left) > 0, "20 MB were sent without backpressure"
         stream = service.streams[-1]
         assert running.run(lambda: stream.send_queue.size) < 120_000
+        buffer_bound = limits.stream_low_water + limits.max_send_bytes_per_iteration + 20_000
+        assert running.run(lambda: stream.connection.unsent_bytes) < buffer_bound
         assert client.read_response(stream_id).messages == [bytes(10000)] * 2000
 
 
