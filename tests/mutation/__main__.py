@@ -9,7 +9,7 @@ from typing import Final
 import click
 
 from tests.mutation.covering_tests import CoveringTests
-from tests.mutation.guards import guard_mutants, unreviewed
+from tests.mutation.guards import REVIEWED_SURVIVORS, function_of, guard_mutants, unreviewed
 from tests.mutation.operators import ROOT, mutants_of
 from tests.mutation.runner import find_survivors
 from tests.mutation.sample import CORE_PACKAGES, draw_sample
@@ -35,7 +35,7 @@ def guards(coverage_data: Path, paths: tuple[Path, ...]) -> None:
     covering = CoveringTests(coverage_data)
     files = {file for path in paths or [Path("rusd")] for file in (path, *path.rglob("*.py"))}
     plan = {
-        mutant: covering.stages(mutant)
+        mutant: covering.stages(mutant, is_exhaustive=function_of(mutant) not in REVIEWED_SURVIVORS)
         for file in sorted(filter(Path.is_file, files))
         for mutant in guard_mutants(file)
     }

@@ -14,7 +14,7 @@ from tests.mutation.line_recorder import costs_file
 from tests.mutation.operators import ROOT, Mutant, lines_of
 
 _STAGE_BUDGETS_S: Final = (6, 120)
-"""The duration, under coverage.py, of the tests in a mutant's first stage and in all its stages.
+"""The duration, under coverage.py, of the tests in a mutant's first stage and in its first two.
 Without a bound, each survivor on the path of a put would run nearly every test.
 """
 
@@ -28,12 +28,14 @@ class CoveringTests:
         lines = (line.split(" ", 1) for line in costs_file(data_file).read_text().splitlines())
         self._costs_s = {test: float(seconds) for seconds, test in lines}
 
-    def stages(self, mutant: Mutant) -> list[list[str]]:
-        """Returns the tests that reach a mutant, the likeliest to fail first."""
+    def stages(self, mutant: Mutant, *, is_exhaustive: bool = False) -> list[list[str]]:
+        """Returns the tests that reach a mutant, the likeliest to fail first. Unless it
+        `is_exhaustive`, a slower machine gets fewer.
+        """
         ranked = list(self._rank(mutant))
         spent_s = [0.0, *accumulate(self._costs_s[test] for test in ranked)]
         first, total = (sum(s < budget for s in spent_s) for budget in _STAGE_BUDGETS_S)
-        return [ranked[:first], ranked[first:total]]
+        return [ranked[:first], ranked[first:total], ranked[total:] if is_exhaustive else []]
 
     def _rarities(self, mutant: Mutant) -> dict[str, int]:
         """Returns the tests that reach a mutant. Each has the number of tests that share its
@@ -51,16 +53,17 @@ class CoveringTests:
         return {test: len(tests) for tests in rarest_last for test in tests if test in reaching}
 
     def _rank(self, mutant: Mutant) -> Iterator[str]:
-        """Yields the module's own tests, then its package's, then the others. Files take turns."""
+        """Yields the module's own tests, then its packages', then the others. Files take turns."""
         path = mutant.path
-        own_file = Path("tests/unit", *path.parts[1:-1], f"test_{path.name}")
+        own_files = "/".join(("tests/unit", *path.parts[1:-1], f"test_{path.stem}*.py"))
         rarities = self._rarities(mutant)
         by_file: defaultdict[Path, list[str]] = defaultdict(list)
         for test in sorted(rarities, key=lambda test: (rarities[test], self._costs_s[test], test)):
             by_file[Path(test.partition("::")[0])].append(test)
-        yield from by_file.pop(own_file, ())
-        near = [by_file.pop(file) for file in list(by_file) if {*file.parts} & {*path.parts}]
-        for files in (near, list(by_file.values())):
+        tiers = [[by_file.pop(file) for file in list(by_file) if file.match(own_files)]]
+        for package in reversed(path.parent.parts):
+            tiers.append([by_file.pop(file) for file in list(by_file) if package in file.parts])
+        for files in (*tiers, list(by_file.values())):
             yield from (test for row in zip_longest(*files) for test in row if test)
 
 

@@ -2,7 +2,7 @@
 
 coverage.py saves its data when a process exits, but tests kill their members, and a member that
 stops gracefully ends by signalling itself. The plugin makes `os.kill` save the data first. It
-also attributes the lines of a member process to the test that has started it.
+also attributes the lines of a process to the test that has started it.
 """
 
 import json
@@ -22,13 +22,17 @@ _SAVE_AND_DIE: Final = signal.SIGXCPU
 """A signal that neither rusd nor the tests use."""
 _SAVE_TIMEOUT_S: Final = 5.0
 """A process that is paused or blocked for this long is killed without its data."""
+_ENTRY_POINTS: Final = {("__main__", "<module>"), ("rusd.server.run", "run")}
+"""The module and the function in which a program starts, and those of a forked member."""
 _REPORT_FILE: Final = "report.json"
 _real_kill: Final = os.kill
 
 
 class _StartingTest(CoveragePlugin):
     def dynamic_context(self, frame: FrameType) -> str | None:
-        if frame.f_code.co_name != "run" or frame.f_globals.get("__name__") != "rusd.server.run":
+        code = frame.f_code
+        is_entry_point = (frame.f_globals.get("__name__"), code.co_name) in _ENTRY_POINTS
+        if not is_entry_point or "rusd.testing.forkserver" in code.co_names:  # it serves all tests
             return None
         return Path(os.environ[CURRENT_TEST_VARIABLE]).read_text()
 
