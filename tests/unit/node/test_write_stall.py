@@ -23,6 +23,7 @@ from tests.unit.api.test_full_disk import get_health
 @contextmanager
 def write_stall(member: RunningMember) -> Iterator[None]:
     """Makes RocksDB stop all writes, as if it had too many level-0 files."""
+    member.engine.flush()  # a flush that is already running would end the stall
     table = member.engine.tables.state
     table.set_options({"level0_stop_writes_trigger": "0"})
     try:
