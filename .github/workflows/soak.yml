@@ -24,7 +24,8 @@ jobs:
           - all-features/all
           - all-features/plain client-faults
           - tests
-          - mutations load client-versions wheel
+          - mutations
+          - load client-versions wheel
           - compat/kv compat/3.5
           - compat/auth
           - compat/jwt
