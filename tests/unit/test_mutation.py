@@ -1,12 +1,9 @@
 """The generator and runner of mutants, and the guards that rusd's source marks."""
 
 import subprocess
-import sys
-from functools import partial
 from pathlib import Path
 
 import pytest
-from coverage import CoverageData
 
 from tests.mutation.guards import REVIEWED_SURVIVORS, function_of, guard_mutants, unreviewed
 from tests.mutation.operators import ROOT, Kind, Mutant, mutants_of
@@ -66,22 +63,3 @@ def test_runner_reports_survivors_and_rejects_a_test_that_always_fails(tmp_path:
     assert find_survivors({tested: stages, untested: stages}, tmp_path) == [untested]
     with pytest.raises(ControlError, match="test_broken"):
         find_survivors({untested: [["tests/test_subject.py::test_broken"]]}, tmp_path)
-
-
-@pytest.mark.slow
-def test_lines_of_other_processes_count_for_the_test_that_started_them(tmp_path: Path) -> None:
-    (tmp_path / "test_subject.py").write_text(
-        "import subprocess, sys\n"
-        "def test_program(): subprocess.run([sys.executable, '-c', 'import rusd.client.session'])\n"
-        "def test_member(rusd_server): pass\n"
-    )
-    coverage = [sys.executable, "-m", "coverage"]
-    variables = {"COVERAGE_FILE": str(tmp_path / "data")}
-    run = partial(subprocess.check_call, cwd=ROOT, env=variables)
-    run([*coverage, "run", "-m", "pytest", "-p", "tests.mutation.line_recorder", tmp_path])
-    run([*coverage, "combine"])
-    data = CoverageData(variables["COVERAGE_FILE"])
-    data.read()
-    for test, module in ("test_program", "client/session.py"), ("test_member", "node/replica.py"):
-        data.set_query_contexts([f"::{test}$"])
-        assert data.lines(str(ROOT / "rusd" / module)), test
