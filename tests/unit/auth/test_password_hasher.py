@@ -13,7 +13,13 @@ import pytest
 
 from rusd.auth.bcrypt_worker import THREAD_COUNT
 from rusd.auth.errors import PasswordTooLongError
-from rusd.auth.password_hasher import DEFAULT_BCRYPT_COST, LoginSource, PasswordHasher
+from rusd.auth.password_hasher import (
+    DEFAULT_BCRYPT_COST,
+    MAX_BCRYPT_COST,
+    MIN_BCRYPT_COST,
+    LoginSource,
+    PasswordHasher,
+)
 
 CHEAP_COST = 4
 TIMEOUT_S = 60.0
@@ -70,6 +76,13 @@ async def test_no_password_matches_a_missing_hash(hashed: bytes | None) -> None:
 
 def test_default_cost_is_etcds() -> None:
     assert DEFAULT_BCRYPT_COST == 10
+
+
+def test_cost_limits_are_bcrypts() -> None:
+    for valid, step in (MIN_BCRYPT_COST, -1), (MAX_BCRYPT_COST, 1):
+        bcrypt.gensalt(valid)
+        with pytest.raises(ValueError, match="rounds"):
+            bcrypt.gensalt(valid + step)
 
 
 async def test_dummy_hash_costs_as_much_as_a_real_one() -> None:

@@ -96,6 +96,16 @@ def test_flush_persists_all_column_families(engine: Engine, tmp_path: Path) -> N
     assert stored_batches(tables_after_crash(engine, tmp_path / "copy")) == (1, [2, 2, 2])
 
 
+def test_flush_without_errors_creates_no_checkpoint(
+    engine: Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A checkpoint holds the GIL, so it would stall the event loop."""
+    write_batch(engine.tables, 0)
+    with monkeypatch.context() as patch:
+        patch.setattr(engine, "_flush_by_checkpoint", lambda *_: pytest.fail("made a checkpoint"))
+        engine.flush()
+
+
 def test_full_memtable_flushes_all_column_families(engine: Engine, tmp_path: Path) -> None:
     for number in range(BATCHES_PER_AUTO_FLUSH):
         write_batch(engine.tables, number)
