@@ -53,6 +53,8 @@ class KeyspaceLimits:
 
     Beyond it, the remaining watchers of that batch become unsynced, which ends its delivery
     quickly. Beyond twice as much, the queue is dropped, and all watchers catch up from the backend.
+
+    It is also the budget for encoding one batch, for all watched ranges together.
     """
     max_chunk_bytes: int = 512 << 10
     """The target size of the events in one WatchResponse. A response ends with the first

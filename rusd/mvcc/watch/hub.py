@@ -8,7 +8,8 @@ by batch whenever its stream is writable.
 A *broadcast* is the delivery of one batch to all synced watchers. With many watchers it takes
 several time slices, with other work in between. Transactions applied meanwhile are queued and form
 the next batch. So when writes arrive faster than they can be delivered individually, each watcher
-gets fewer and larger messages.
+gets fewer and larger messages. The next batch waits for the broadcast, so watchers that would
+exceed its `_EncodingBudget` become unsynced instead.
 
 A watcher uses memory only for its own state. Its undelivered events stay in the backend. So
 physical compaction waits for the watchers that keep up (`WatchHub.needs_events_up_to`), and a
@@ -128,6 +129,30 @@ class _WatcherGroup:
     """The synced watchers of one key range, by filter."""
 
     watchers: dict[WatchFilter, dict[Watcher, None]] = field(default_factory=dict)
+
+
+class _EncodingBudget:
+    """Limits the bytes of events that one broadcast encodes, which overlapping ranges multiply.
+
+    Once `max_bytes` are spent, a stream is still served within an equal share of them. So costly
+    streams do not displace cheap ones.
+    """
+
+    def __init__(self, max_bytes: int) -> None:
+        self._max_bytes = max_bytes
+        self._spent_bytes = 0
+        self._spent_by_stream: dict[WatchSink, int] = {}
+
+    def allows(self, sink: WatchSink, size: int) -> bool:
+        """Returns whether `size` more bytes may be encoded for `sink`. The first always may."""
+        if self._spent_bytes + size <= self._max_bytes:
+            return True
+        spent = self._spent_by_stream
+        return (spent.get(sink, 0) + size) * len(spent) <= self._max_bytes
+
+    def charge(self, sink: WatchSink, size: int) -> None:
+        self._spent_bytes += size
+        self._spent_by_stream[sink] = self._spent_by_stream.get(sink, 0) + size
 
 
 class WatchHub:
@@ -444,6 +469,7 @@ class WatchHub:
     def _deliver(self, batch: EventBatch, groups: Iterable[_WatcherGroup]) -> Steps[None]:
         """Incrementally delivers a batch to the synced watchers in `groups`."""
         served = 0
+        budget = _EncodingBudget(self._limits.max_queued_bytes)
         for group in groups:
             for event_filter, watchers in list(group.watchers.items()):
                 try:
@@ -451,16 +477,10 @@ class WatchHub:
                         event_filter.prev_kv and self._keyspace.disk.is_slow
                     ):
                         chunks = batch.single_event_chunks(event_filter)
-                    elif self._queued_bytes > self._limits.max_queued_bytes or _are_congested(
-                        watchers
-                    ):
-                        # Encoding for them would delay all other watchers.
-                        yield from batch.index_by_key()
-                        if batch.may_affect(event_filter):
-                            yield from self._mark_unsynced_in_steps(batch.first_revision, watchers)
-                        chunks = []
                     else:
-                        chunks = yield from batch.chunks_incrementally(event_filter)
+                        chunks = yield from self._encode_or_defer(
+                            batch, event_filter, watchers, budget
+                        )
                 except (BackendError, EventsTooLargeError):
                     yield from self._mark_unsynced_in_steps(batch.first_revision, watchers)
                     continue
@@ -474,6 +494,31 @@ class WatchHub:
             if served > self._limits.watchers_per_step:
                 served = 0
                 yield None
+
+    def _encode_or_defer(
+        self,
+        batch: EventBatch,
+        event_filter: WatchFilter,
+        watchers: Iterable[Watcher],
+        budget: _EncodingBudget,
+    ) -> Steps[list[EventChunk]]:
+        """Returns the events of a batch for `watchers`, which share `event_filter`.
+
+        If encoding them would delay all other watchers, it returns none, and these become unsynced.
+        """
+        yield from batch.index_by_key()
+        # A change that the filter excludes takes time too.
+        cost = batch.count_changes(event_filter) * CHANGE_OVERHEAD_BYTES
+        if not cost:
+            return []
+        if self._queued_bytes <= self._limits.max_queued_bytes:
+            for watcher in watchers:
+                if budget.allows(watcher.sink, cost) and not watcher.sink.congested:
+                    chunks = yield from batch.chunks_incrementally(event_filter)
+                    budget.charge(watcher.sink, cost + sum([len(each.events) for each in chunks]))
+                    return chunks
+        yield from self._mark_unsynced_in_steps(batch.first_revision, watchers)
+        return []
 
     def _send_chunks(
         self, batch: EventBatch, chunks: list[EventChunk], watchers: list[Watcher]
@@ -667,7 +712,7 @@ class WatchHub:
                     watcher = pending[0]
                     if watcher.next_revision == _REMOVED_REVISION:
                         pass
-                    elif batch.may_affect(watcher.event_filter):
+                    elif batch.count_changes(watcher.event_filter):
                         yield from self._send_missed(watcher, batch)
                     else:
                         watcher.next_revision = batch.last_revision + 1
@@ -721,10 +766,3 @@ class WatchHub:
             report()
         if watcher.next_revision != _REMOVED_REVISION:  # unless that has closed its stream
             self.remove(watcher)
-
-
-def _are_congested(watchers: Iterable[Watcher]) -> bool:
-    for watcher in watchers:  # noqa: SIM110 - compiled, all() would evaluate every item
-        if not watcher.sink.congested:
-            return False
-    return True

@@ -149,13 +149,14 @@ class EventBatch:
         if self._key_index is None:
             self._key_index = yield from _index_by_key(self.transactions)
 
-    def may_affect(self, event_filter: WatchFilter) -> bool:
-        """Returns False if the batch is indexed, and changes no key in the filter's range."""
+    def count_changes(self, event_filter: WatchFilter) -> int:
+        """Returns the number of changes in the filter's range. Until the batch is indexed, all its
+        changes count.
+        """
         if self._key_index is None:
-            return True
-        keys = self._key_index.keys
-        first = bisect_left(keys, event_filter.start)
-        return first < len(keys) and (event_filter.end is None or keys[first] < event_filter.end)
+            return self.change_count
+        first, last = self._key_index.bounds(event_filter.start, event_filter.end)
+        return last - first
 
     def chunks_incrementally(
         self, event_filter: WatchFilter, since: int = 0
@@ -257,10 +258,14 @@ class _ChangesByKey(NamedTuple):
     """For each of `keys`, the position of its change in `changes`."""
     keys: list[bytes]
 
+    def bounds(self, start: bytes, end: bytes | None) -> tuple[int, int]:
+        """Returns the bounds of the slice of `keys` that lies in [start, end)."""
+        first = bisect_left(self.keys, start)
+        return first, len(self.keys) if end is None else bisect_left(self.keys, end, first)
+
     def in_range(self, start: bytes, end: bytes | None) -> list[tuple[int, KeyChange]]:
         """Returns the changes in [start, end) in their original order, each with its revision."""
-        first = bisect_left(self.keys, start)
-        last = len(self.keys) if end is None else bisect_left(self.keys, end, first)
+        first, last = self.bounds(start, end)
         return [self.changes[position] for position in sorted(self.positions[first:last])]
 
 

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
-from itertools import product
+from itertools import chain, product
 from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
@@ -769,6 +769,73 @@ async def test_overlapping_watchers_never_make_a_write_deliver_to_all(
         assert [len(seen) for seen in heavy.received.values()] == [60] * 100
 
 
+@pytest.mark.parametrize("puts", [True, False], ids=["all events", "only deletes"])
+@pytest.mark.parametrize(
+    ("range_counts", "synced_counts"),
+    [
+        pytest.param([4], [4], id="within the budget"),
+        pytest.param([50], [4], id="one stream"),
+        pytest.param([50, 50, 50], [4, 2, 1], id="equal shares"),
+        pytest.param([1] * 7, [1, 1, 1, 1, 1, 0, 0], id="a stream for each range"),
+    ],
+)
+async def test_overlapping_ranges_beyond_the_encoding_budget_catch_up_later(
+    tmp_path: Path, range_counts: list[int], synced_counts: list[int], *, puts: bool
+) -> None:
+    # The ten changes in each of these ranges cost 2,000 to 2,250 bytes.
+    ranges = (WatchFilter(b"a%d" % number, None, puts=puts) for number in range(sum(range_counts)))
+    with closing(open_harness(tmp_path, max_queued_bytes=9500)) as harness:
+        hub = WatchHub(harness.keyspace)
+        streams = [RecordingSink() for _ in range_counts]
+        by_stream = [
+            [Watcher(number, next(ranges), 2, stream) for number in range(range_count)]
+            for stream, range_count in zip(streams, range_counts, strict=True)
+        ]
+        cheap = Watcher(0, WatchFilter(b"k6", None), 2, RecordingSink())
+        for watcher in chain(*by_stream, [cheap]):
+            hub.add(watcher)
+        put_many(harness, hub, 10)
+        await wait_until_synced(hub, *streams)
+        stayed_synced = [sum(each.unsynced_at is None for each in own) for own in by_stream]
+        assert stayed_synced == synced_counts
+        assert cheap.unsynced_at is None
+        assert hub.events_delivered == 1 + (10 * sum(range_counts) if puts else 0)
+
+
+async def test_watcher_stays_synced_if_a_costly_stream_shares_its_range(tmp_path: Path) -> None:
+    with closing(open_harness(tmp_path, max_queued_bytes=9500)) as harness:
+        hub = WatchHub(harness.keyspace)
+        costly = RecordingSink()
+        for number in range(50):
+            hub.add(Watcher(number, WatchFilter(b"a%d" % number, None), 2, costly))
+        watcher = Watcher(0, WatchFilter(b"a49", None), 2, RecordingSink())
+        hub.add(watcher)
+        put_many(harness, hub, 10)
+        await wait_until_synced(hub, costly)
+        assert (watcher.unsynced_at, watcher.next_revision) == (None, 12)
+
+
+@pytest.mark.parametrize(
+    ("key_count", "change_count"), [(20, 20), (0, 100)], ids=["within the budget", "first range"]
+)
+async def test_large_range_stays_synced_among_disjoint_ones(
+    tmp_path: Path, key_count: int, change_count: int
+) -> None:
+    with closing(open_harness(tmp_path, max_queued_bytes=9500)) as harness:
+        hub = WatchHub(harness.keyspace)
+        keys = [b"a%d" % number for number in range(key_count)]
+        filters = [*(WatchFilter(key, key + b"\0") for key in keys), WatchFilter(b"k", None)]
+        watchers = [Watcher(0, each, 2, RecordingSink()) for each in filters]
+        for watcher in watchers:
+            hub.add(watcher)
+        for key in keys:
+            harness.execute(PutRequest(key=key))
+        put_many(harness, hub, change_count)
+        await wait_until_synced(hub)
+        assert all(each.unsynced_at is None for each in watchers)
+        assert hub.events_delivered == key_count + change_count
+
+
 async def test_congested_stream_keeps_its_unaffected_watchers_synced(tmp_path: Path) -> None:
     with closing(open_harness(tmp_path)) as harness:
         hub = WatchHub(harness.keyspace)
@@ -1070,18 +1137,18 @@ async def test_small_events_are_multicast_to_a_bounded_number_of_watchers(tmp_pa
 
 
 @pytest.mark.parametrize(
-    ("queued_bytes", "unsynced"), [(1000, []), (1001, [2]), (2000, [2]), (2001, [0, 1, 2])]
+    ("queued_bytes", "unsynced"), [(2000, []), (2001, [2]), (4000, [2]), (4001, [0, 1, 2])]
 )
 async def test_long_queue_cuts_a_broadcast_short_and_a_longer_one_is_dropped(
     tmp_path: Path, queued_bytes: int, unsynced: list[int]
 ) -> None:
-    with closing(open_harness(tmp_path, max_chunk_bytes=10_000)) as harness:
+    with closing(open_harness(tmp_path, max_chunk_bytes=10_000, max_queued_bytes=2000)) as harness:
         hub = WatchHub(harness.keyspace, TickingClock(1.0))
         sink = LoggingSink()
         watchers = [Watcher(n, WatchFilter(b"a%d" % n, None), 2, sink) for n in range(3)]
         for watcher in watchers:
             hub.add(watcher)
-        for size in 1000, 1000, queued_bytes:
+        for size in 2000, 2000, queued_bytes:
             delivered = hub.events_delivered
             put_many(harness, hub, 2)
             while hub.events_delivered < delivered + 4:

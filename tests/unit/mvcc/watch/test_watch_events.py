@@ -187,10 +187,11 @@ def test_indexed_batch_tells_which_ranges_it_affects(keyspace: Keyspace) -> None
     put_numbered(keyspace, 600)
     batch = stored_batch(keyspace, 2)
     ranges = [(b"a", b"k0000"), (b"l", None), (b"a", b"k0000\0"), (b"k0599", None)]
-    assert all(batch.may_affect(WatchFilter(*each)) for each in ranges)
+    ranges.append((b"k0001", b"k0599"))
+    assert [batch.count_changes(WatchFilter(*each)) for each in ranges] == [600] * 5
     assert list(batch.index_by_key())
     assert not list(batch.index_by_key())
-    assert [batch.may_affect(WatchFilter(*each)) for each in ranges] == [False, False, True, True]
+    assert [batch.count_changes(WatchFilter(*each)) for each in ranges] == [0, 0, 1, 1, 598]
     (chunk,) = run_to_completion(batch.chunks_incrementally(WatchFilter(b"k0001", b"k0599")))
     keys = [event.kv.key for event in WatchResponse.FromString(chunk.events).events]
     assert keys == [b"k%04d" % number for number in range(1, 599)]
