@@ -14,17 +14,21 @@ class CatchUpQueue(Generic[S, W]):
     """Watchers (`W`) by their next revision and their stream (`S`).
 
     Serving the oldest first makes watchers meet, so that they share each read of the history. A
-    quarter of the time goes to the newest instead, so that a long catch-up delays no short one.
+    quarter of the time goes to the shortest catch-up instead, so that long ones do not delay it.
+    Its length is the number of missed revisions, times the stream's unsynced watchers.
     """
 
-    def __init__(self, is_congested: Callable[[S], bool]) -> None:
+    def __init__(
+        self, is_congested: Callable[[S], bool], count_unsynced: Callable[[S], int]
+    ) -> None:
         self._is_congested = is_congested
+        self._count_unsynced = count_unsynced
         self._watchers: dict[S, dict[int, OrderedDict[W, None]]] = {}
         self._due: SortedDict[int, OrderedDict[S, None]] = SortedDict()
         """By revision, the streams that were writable when last checked, in round-robin order."""
-        self._is_newest_next = False
+        self._is_shortest_next = False
         self._balance_s = 0.0
-        """How far the newest watchers are ahead of their share of the time."""
+        """How far the shortest catch-ups are ahead of their share of the time."""
 
     def __bool__(self) -> bool:
         return bool(self._due)
@@ -56,12 +60,18 @@ class CatchUpQueue(Generic[S, W]):
         revisions = self._watchers.get(stream, ())
         return any(stream not in self._due.get(revision, ()) for revision in revisions)
 
-    def take(self, max_count: int) -> list[W]:
+    def take(self, max_count: int, last_revision: int) -> list[W]:
         """Removes and returns the next watchers, which have one stream and one revision. There are
         none if that stream is congested or closed. Call `charge` afterwards.
+
+        `last_revision` is the revision that the watchers must reach.
         """
-        revision, streams = self._due.peekitem(-1 if self._is_newest_next else 0)
-        stream, _ = streams.popitem(last=False)
+        revision, streams = self._due.peekitem(0)
+        stream = next(iter(streams))
+        if self._is_shortest_next and len(self._due) > 1:
+            revision, stream = self._shortest(last_revision)
+            streams = self._due[revision]
+        del streams[stream]
         watchers = self._watchers.get(stream, {}).get(revision)
         taken: list[W] = []
         if watchers is not None and not self._is_congested(stream):
@@ -74,12 +84,31 @@ class CatchUpQueue(Generic[S, W]):
             del self._due[revision]
         return taken
 
+    def _shortest(self, last_revision: int) -> tuple[int, S]:
+        """Returns the revision and the stream of the shortest catch-up that is due."""
+        shortest: tuple[int, S] | None = None
+        min_length = 0
+        for revision in reversed(self._due):
+            missed = last_revision + 1 - revision
+            for stream in self._due[revision]:
+                length = missed * self._count_unsynced(stream)
+                if shortest is None or length < min_length:
+                    shortest = revision, stream
+                    min_length = length
+                if min_length <= missed:  # the others have missed at least as much
+                    return shortest
+        assert shortest is not None
+        return shortest
+
     def charge(self, duration_s: float) -> None:
         """Records how long it took to serve the watchers of the last `take`."""
-        self._balance_s += 3 * duration_s if self._is_newest_next else -duration_s
+        self._balance_s += 3 * duration_s if self._is_shortest_next else -duration_s
         if len(self._due) <= 1:
-            self._balance_s = 0.0  # the oldest are the newest
-        self._is_newest_next = self._balance_s < 0 if self._balance_s else not self._is_newest_next
+            self._balance_s = 0.0  # there is only the oldest revision
+        if self._balance_s:
+            self._is_shortest_next = self._balance_s < 0
+        else:
+            self._is_shortest_next = not self._is_shortest_next
 
     def _make_due(self, stream: S, revision: int) -> None:
         if revision not in self._due:

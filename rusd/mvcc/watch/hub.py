@@ -56,8 +56,8 @@ _MAX_GROUP_LOOKUPS: Final = 2000
 Beyond it, every watched range is checked instead, which can be done incrementally.
 """
 _DRAIN_TIMEOUT_S: Final = 2.0
-"""A watcher is slow if its stream is congested this long after the watcher was last synced. One
-large response congests any stream for a while.
+"""A watcher is slow if its stream is congested this long after the watcher was last synced, and
+after the catch-up first congested it. One large response congests any stream for a while.
 """
 
 _MAX_MULTICAST_BYTES: Final = 1024
@@ -195,7 +195,13 @@ class WatchHub:
         """
 
         self._unsynced: dict[WatchSink, set[Watcher]] = {}
-        self._catch_up_queue: CatchUpQueue[WatchSink, Watcher] = CatchUpQueue(_IS_CONGESTED)
+        self._congested_by_catch_up_at: dict[WatchSink, float] = {}
+        """For the streams in `_unsynced`, when their catch-up first congested them, in monotonic
+        seconds. Until then they may have waited for this member, which does not make them slow.
+        """
+        self._catch_up_queue: CatchUpQueue[WatchSink, Watcher] = CatchUpQueue(
+            _IS_CONGESTED, lambda sink: len(self._unsynced.get(sink, ()))
+        )
         """The unsynced watchers, except those that are being served."""
         self._is_catching_up = False
 
@@ -262,9 +268,11 @@ class WatchHub:
         for sink, watchers in self._unsynced.items():
             # Between its water marks, a stream is neither congested nor reported as writable.
             is_congested = sink.congested or self._catch_up_queue.awaits_writable(sink)
+            is_draining = self._congested_by_catch_up_at.get(sink, slow_before) > slow_before
+            is_stuck = is_congested and not is_draining
             for watcher in watchers:
                 since = watcher.unsynced_at
-                is_up_to_date = since is not None and (since > slow_before or not is_congested)
+                is_up_to_date = since is not None and (since > slow_before or not is_stuck)
                 if is_up_to_date and watcher.next_revision <= revision:
                     return True
         return False
@@ -303,6 +311,7 @@ class WatchHub:
     def remove_all(self, sink: WatchSink, watchers: Collection[Watcher]) -> None:
         """Removes `watchers`, which are all the watchers of the closed watch stream `sink`."""
         self._unsynced.pop(sink, None)
+        self._congested_by_catch_up_at.pop(sink, None)
         self._catch_up_queue.discard_stream(sink)
         self._broadcast_waiters.pop(sink, None)
         for watcher in watchers:
@@ -663,6 +672,7 @@ class WatchHub:
             unsynced.remove(watcher)
             if not unsynced:
                 del self._unsynced[watcher.sink]
+                self._congested_by_catch_up_at.pop(watcher.sink, None)
                 watcher.sink.on_caught_up()
 
     def _schedule_catch_up(self) -> None:
@@ -676,7 +686,7 @@ class WatchHub:
         try:
             while queue:
                 started_at = self._now()
-                watchers = queue.take(self._limits.watchers_per_step)
+                watchers = queue.take(self._limits.watchers_per_step, self._dispatched_revision)
                 if watchers:
                     yield from self._sync_one_batch(watchers)
                 queue.charge(self._now() - started_at)
@@ -726,6 +736,8 @@ class WatchHub:
             self._cancel(watcher, partial(sink.on_read_error, watcher, error))
         for watcher in pending:
             self._requeue(watcher)
+        if sink in self._unsynced and sink.congested:
+            self._congested_by_catch_up_at.setdefault(sink, self._now())
 
     def _send_missed(self, watcher: Watcher, batch: EventBatch) -> Steps[None]:
         try:

@@ -3,19 +3,23 @@
 import sys
 from collections import Counter
 
+import pytest
+
 from rusd.mvcc.watch.catch_up_queue import CatchUpQueue
+
+_LAST_REVISION = 100
 
 
 def drain(queue: CatchUpQueue[str, str], max_count: int = 2) -> list[str]:
     """Serves the oldest revision first, and returns the nonempty groups of watchers."""
     groups = []
     while queue:
-        groups.append("".join(queue.take(max_count)))
+        groups.append("".join(queue.take(max_count, _LAST_REVISION)))
     return list(filter(None, groups))
 
 
 def test_streams_take_turns_within_a_revision() -> None:
-    queue: CatchUpQueue[str, str] = CatchUpQueue(lambda _: False)
+    queue: CatchUpQueue[str, str] = CatchUpQueue(lambda _: False, lambda _: 1)
     for stream, revision, watchers in ("s", 5, "z"), ("s", 3, "abcde"), ("t", 3, "xy"):
         for watcher in watchers:
             queue.add(stream, revision, watcher)
@@ -26,7 +30,7 @@ def test_streams_take_turns_within_a_revision() -> None:
 
 def test_congested_stream_waits_until_it_is_writable() -> None:
     congested = {"s"}
-    queue: CatchUpQueue[str, str] = CatchUpQueue(congested.__contains__)
+    queue: CatchUpQueue[str, str] = CatchUpQueue(congested.__contains__, lambda _: 1)
     for stream, revision, watcher in ("s", 1, "a"), ("s", 2, "b"), ("t", 2, "x"):
         queue.add(stream, revision, watcher)
     assert drain(queue) == ["x"]
@@ -37,7 +41,7 @@ def test_congested_stream_waits_until_it_is_writable() -> None:
 
 def test_discarded_watchers_are_not_served_and_their_streams_are_released() -> None:
     congested: list[object] = []
-    queue: CatchUpQueue[object, str] = CatchUpQueue(congested.__contains__)
+    queue: CatchUpQueue[object, str] = CatchUpQueue(congested.__contains__, lambda _: 1)
     streams = [object() for _ in range(3)]
     references = list(map(sys.getrefcount, streams))
     for number, revision, watcher in (0, 1, "a"), (0, 1, "b"), (1, 1, "x"), (2, 2, "z"):
@@ -46,19 +50,19 @@ def test_discarded_watchers_are_not_served_and_their_streams_are_released() -> N
         queue.discard(streams[number], revision, watcher)
     queue.discard_stream(streams[2])
     congested.append(streams[1])
-    assert [queue.take(9) for _ in range(3)] == [["b"], [], []]
+    assert [queue.take(9, _LAST_REVISION) for _ in range(3)] == [["b"], [], []]
     queue.on_writable(congested.pop())
     assert not queue
     assert list(map(sys.getrefcount, streams)) == references
 
 
 def test_newest_watchers_get_a_quarter_of_the_time_and_none_is_saved_up() -> None:
-    queue: CatchUpQueue[str, int] = CatchUpQueue(lambda _: False)
+    queue: CatchUpQueue[str, int] = CatchUpQueue(lambda _: False, lambda _: 1)
 
     def serve(count: int, duration_s: float) -> Counter[int]:
         served: Counter[int] = Counter()
         for _ in range(count):
-            (revision,) = queue.take(1)
+            (revision,) = queue.take(1, _LAST_REVISION)
             queue.add("s", revision, revision)
             queue.charge(duration_s)
             served[revision] += 1
@@ -70,3 +74,23 @@ def test_newest_watchers_get_a_quarter_of_the_time_and_none_is_saved_up() -> Non
     assert serve(40, 0.25) == {1: 30, 3: 10}
     queue.add("s", 2, 2)
     assert serve(40, 0.0) == {1: 20, 3: 20}, "if the clock is too coarse, they alternate"
+
+
+@pytest.mark.parametrize(
+    ("counts", "shortest"),
+    [
+        pytest.param({"new": 1, "wide": 1, "narrow": 1}, "new", id="fewest revisions"),
+        pytest.param({"new": 9, "wide": 2, "narrow": 1}, "new", id="a few more watchers"),
+        pytest.param({"new": 11, "wide": 2, "narrow": 1}, "narrow", id="many more watchers"),
+        pytest.param({"new": 99, "wide": 3, "narrow": 2}, "narrow", id="none has only one"),
+    ],
+)
+def test_shortest_catch_up_has_the_fewest_missed_revisions_times_watchers(
+    counts: dict[str, int], shortest: str
+) -> None:
+    queue: CatchUpQueue[str, str] = CatchUpQueue(lambda _: False, lambda s: counts.get(s, 1))
+    for stream, missed in ("old", 99), ("older", 100), ("wide", 10), ("narrow", 10), ("new", 1):
+        queue.add(stream, _LAST_REVISION + 1 - missed, stream)
+    assert queue.take(1, _LAST_REVISION) == ["older"]
+    queue.charge(1.0)
+    assert queue.take(1, _LAST_REVISION) == [shortest]

@@ -601,6 +601,20 @@ async def test_long_catch_up_does_not_starve_other_watchers(tmp_path: Path) -> N
         await wait_until_synced(hub, long)
 
 
+async def test_resumed_watcher_passes_a_stream_with_many_newer_ones(tmp_path: Path) -> None:
+    with closing(open_harness(tmp_path)) as harness:
+        hub = WatchHub(harness.keyspace, TickingClock(1.0))
+        put_many(harness, hub, 100)
+        costly = RecordingSink()
+        for number in range(200):
+            hub.add(Watcher(number, WATCH_ALL_KEYS, 2 if number % 2 else 90, costly))
+        sink = RecordingSink()
+        hub.add(Watcher(0, WATCH_ALL_KEYS, 80, sink))
+        await wait_until_synced(hub, sink)
+        assert hub.unsynced_count == 200
+        await wait_until_synced(hub, costly)
+
+
 async def test_broadcast_to_many_watchers_yields_to_event_loop(tmp_path: Path) -> None:
     """Puts applied during the broadcast reach each watcher in one message, in order."""
     with closing(open_harness(tmp_path)) as harness:
@@ -922,6 +936,33 @@ async def test_slow_watcher_does_not_hold_back_a_compaction(
         await until(lambda: not site.hub.unsynced_count, "the watcher is served")
         assert len(sink.received.get(site.watcher, ())) == (2 if is_cached else 0)
         assert bool(sink.compacted_at) != is_cached
+
+
+@pytest.mark.parametrize("keeps_reading", [True, False])
+async def test_time_spent_waiting_for_the_catch_up_does_not_make_a_watcher_slow(
+    tmp_path: Path, *, keeps_reading: bool
+) -> None:
+    with closing(open_harness(tmp_path)) as harness:
+        site = CompactingHub(harness, RecordingSink())
+        sink = RecordingSink()
+        sink.capacity = 1
+        deferred = Watcher(2, WatchFilter(b"", None), 32, sink)
+        site.hub.add(deferred)
+        site.write_and_compact(*BULK_DELETES)
+        while deferred.synced:
+            await asyncio.sleep(0)
+        assert not sink.received
+        site.clock.now += watch._DRAIN_TIMEOUT_S
+        await until(lambda: sink.congested and not site.hub._is_catching_up, "a first response")
+        assert site.hub.needs_events_up_to(34)
+        site.clock.now += watch._DRAIN_TIMEOUT_S / 2
+        sink.capacity = 100 if keeps_reading else 1
+        site.hub.on_writable(sink)
+        await until(lambda: len(sink.received[deferred]) > 15, "a second response")
+        site.clock.now += watch._DRAIN_TIMEOUT_S / 2
+        await until(site.is_compacted, "the compaction")
+        assert len(sink.received[deferred]) == (31 if keeps_reading else 30)
+        assert not sink.compacted_at
 
 
 async def test_watcher_that_stops_reading_between_the_water_marks_does_not_block_compaction(
