@@ -79,7 +79,7 @@ class ServiceProbe:
         replica = self._replica
         if replica.is_only_voter and replica.applied_index == replica.raw.commit:
             self._on_read(self._now(), None)
-        elif replica.leader or self.has_timed_out:  # a waiting read ends the failure at once
+        else:  # also without a leader, because the next one may fail to commit
             self._read_index.wait(partial(self._on_read, self._now()))
 
     def _on_read(self, started_at: float, error: Exception | None) -> None:

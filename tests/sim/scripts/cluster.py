@@ -123,6 +123,18 @@ class ClusterScripts(SimulatedCluster):
         self.sleep(40)
         self.expect(sum(each.has_write_failed for each in observations) > 30, "all writes fail")
 
+    @script()
+    def long_wait_for_leader(self) -> None:
+        """A new leader may fail to commit, so a member is not healthy again until it has read."""
+        leader, follower, other = self._roles()
+        probe = follower.opened.jobs.service_probe
+        self.crash(other.name)
+        self.crash(leader.name)
+        self.wait_for(lambda: not follower.opened.consensus.replica.leader, "the leader is lost")
+        self.expect(not follower.opened.consensus.read_index.pending_count, "no probe is pending")
+        self.sleep(10)
+        require(probe.has_timed_out, "the probe has not noticed that reads time out")
+
     @script("audit-the-wrong-revision", has_audit_log=True)
     def audited_put_through_follower(self) -> None:
         self._put(self._roles()[1])
