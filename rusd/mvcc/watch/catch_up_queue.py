@@ -2,12 +2,15 @@
 
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
 from sortedcontainers import SortedDict
 
 S = TypeVar("S")
 W = TypeVar("W")
+
+_MAX_CANDIDATES: Final = 4000
+"""How many of the newest catch-ups are compared to find the shortest. That takes about 2 ms."""
 
 
 class CatchUpQueue(Generic[S, W]):
@@ -88,6 +91,7 @@ class CatchUpQueue(Generic[S, W]):
         """Returns the revision and the stream of the shortest catch-up that is due."""
         shortest: tuple[int, S] | None = None
         min_length = 0
+        candidates = 0
         for revision in reversed(self._due):
             missed = last_revision + 1 - revision
             for stream in self._due[revision]:
@@ -95,7 +99,9 @@ class CatchUpQueue(Generic[S, W]):
                 if shortest is None or length < min_length:
                     shortest = revision, stream
                     min_length = length
-                if min_length <= missed:  # the others have missed at least as much
+                candidates += 1
+                # The remaining ones have missed at least as many revisions.
+                if min_length <= missed or candidates == _MAX_CANDIDATES:
                     return shortest
         assert shortest is not None
         return shortest

@@ -94,3 +94,19 @@ def test_shortest_catch_up_has_the_fewest_missed_revisions_times_watchers(
     assert queue.take(1, _LAST_REVISION) == ["older"]
     queue.charge(1.0)
     assert queue.take(1, _LAST_REVISION) == [shortest]
+
+
+def test_search_for_the_shortest_catch_up_is_bounded() -> None:
+    compared: list[str] = []
+
+    def count_unsynced(stream: str) -> int:
+        compared.append(stream)
+        return 10_000
+
+    queue: CatchUpQueue[str, int] = CatchUpQueue(lambda _: False, count_unsynced)
+    for revision in range(10_000):
+        queue.add("s", revision, revision)
+    assert queue.take(1, 10_000) == [0]
+    queue.charge(1.0)
+    assert queue.take(1, 10_000) == [9999]
+    assert len(compared) < 5000
