@@ -1,5 +1,6 @@
 """A standby's root credentials, and its fence, give no client more than the source allows."""
 
+import re
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
@@ -80,7 +81,8 @@ def test_new_user_needs_no_snapshot_while_auth_is_disabled(lab: Lab, etcd: Membe
 def test_standby_without_credentials_closes_when_auth_is_enabled(lab: Lab, etcd: Member) -> None:
     standby = lab.standby(etcd)
     enable_auth(etcd)
-    wait_status(standby, lambda status: "--standby-user" in status.problem)
+    # Only the poll's error has no job name. The watch may fail up to a poll interval earlier.
+    wait_status(standby, lambda status: re.match("cannot use .*--standby-user", status.problem))
     assert "changed users or roles" in refusal(standby, _LOCAL_READ)
     call(etcd, rpc.AuthDisableRequest(), "root")
     wait_for(partial(is_accepted, standby, _LOCAL_READ), CONVERGENCE_TIMEOUT_S, "a read")
