@@ -39,11 +39,15 @@ REQUIRED_VARIABLES: Final[Mapping[str, Sequence[str]]] = {
 """Tests that need etcd's behaviour where rusd's default differs, with the variables for it."""
 
 SERIAL_TESTS: Final = (
+    # Three restarts must finish before etcdctl's third and last dial, after about 2.6 s. Beside
+    # another test, rusd starts too slowly for that.
+    "TestCtlV3ConsistentMemberList",
+    # These limit latency while they saturate the CPU. With two at once, etcd can fail too.
     "TestWatchDelayForEvent",
     "TestWatchDelayForManualProgressNotification",
     "TestWatchDelayForPeriodicProgressNotification",
 )
-"""Tests that limit latency while they saturate the CPU. With two at once, etcd can fail too."""
+"""Tests that run alone, because they depend on timing."""
 
 KNOWN_FAILURES: Final[Mapping[str, str]] = {
     "TestCtlV3SnapshotVersion": "snapshots report 3.6, not 3.7, so that etcd 3.6 can restore them",
