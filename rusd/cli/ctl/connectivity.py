@@ -8,9 +8,9 @@ from rusd.cli.ctl.global_flags import GlobalFlags
 from rusd.tls.trust import client_ssl_context
 
 _PLAINTEXT_SERVER_REASONS: Final = (
-    "WRONG_VERSION_NUMBER",
-    "RECORD_LAYER_FAILURE",
-    "PACKET_LENGTH_TOO_LONG",
+    "wrong version number",
+    "record layer failure",
+    "packet length too long",
 )
 """OpenSSL's error reasons when the server responds without TLS."""
 _CLIENT_PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\0\0\0\4\0\0\0\0\0"
@@ -125,12 +125,14 @@ def _describe_error(error: Exception, phase: str, target: str, secure: bool) -> 
     if secure:
         import ssl
 
+        from rusd.tls.error_messages import tls_error_reason
+
         if isinstance(error, ssl.SSLCertVerificationError):
             return f"the member's certificate was rejected: {error.verify_message}"
         if isinstance(error, ssl.SSLError):
-            if error.reason in _PLAINTEXT_SERVER_REASONS:
+            if tls_error_reason(error) in _PLAINTEXT_SERVER_REASONS:
                 return f"the member does not use TLS; connect to http://{target}"
-            return f"TLS failed: {(error.reason or str(error)).lower().replace('_', ' ')}"
+            return f"TLS failed: {tls_error_reason(error)}"
     reason = (getattr(error, "strerror", None) or str(error)).lower()
     file = getattr(error, "filename", None)
     return f"open {file}: {reason}" if file else reason
