@@ -35,9 +35,9 @@ def upgraded(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_worker_of_the_same_version_gets_its_arguments() -> None:
-    command = worker_command("json.tool", "--compact")
+    command = worker_command("base64", "-d")
     assert "-P" in command
-    assert subprocess.check_output(command, input=b"[1, 2]") == b"[1,2]\n"
+    assert subprocess.check_output(command, input=b"cnVzZA==") == b"rusd"
 
 
 @pytest.mark.usefixtures("upgraded")
