@@ -98,6 +98,7 @@ class StatusError(ClientError):
 
 # etcd's API identifies its errors by their texts (api/v3rpc/rpctypes/error.go).
 NO_LEADER: Final = "etcdserver: no leader"
+LEADER_CHANGED: Final = "etcdserver: leader changed"
 OVERLOADED: Final = "etcdserver: too many requests"
 NOT_FOR_LEARNER: Final = "etcdserver: rpc not supported for learner"
 AUTH_NOT_ENABLED: Final = "etcdserver: authentication is not enabled"
@@ -151,7 +152,7 @@ _TRANSIENT_TEXTS: Final = (
     # `etcd grpc-proxy` forwards these without their code.
     "rpc error: code = Unavailable",
     NO_LEADER,
-    "etcdserver: leader changed",
+    LEADER_CHANGED,
     "etcdserver: request timed out",
     "etcdserver: server stopped",
 )

@@ -2,10 +2,13 @@
 
 from collections.abc import Callable, Iterator
 from functools import partial
+from itertools import combinations
 
 import pytest
 
-from rusd.client import methods
+from rusd.client import methods, standby_methods
+from rusd.client.errors import NO_LEADER
+from rusd.extensions.standby.remote import CALL_TIMEOUT_S
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2 as pb
 from rusd.wire.grpc import Status
@@ -16,6 +19,8 @@ from tests.sim.standby import StandbyRun
 from tests.support.extensions import standby_of
 
 _TIMEOUT_S = 300.0
+_FAULT_LEAD_S = 20.0
+"""The time from the start of a fault to the promotion."""
 
 
 @pytest.fixture(autouse=True)
@@ -42,7 +47,7 @@ class PromotionRun(StandbyRun):
         self.standby = self._start_standby(self.source, forwards_writes=True)
         self._settle()
         self._fault(self)
-        self.sleep(20)
+        self.sleep(_FAULT_LEAD_S)
         outcome = self._send(self.standby, pb.PromoteRequest(), _TIMEOUT_S)
         self.world.run_until(lambda: bool(outcome), _TIMEOUT_S)
         self.error = outcome[0].message if isinstance(outcome[0], Status) else ""
@@ -98,6 +103,35 @@ def test_promotion_starts_again_if_the_leader_changes_before_the_fence() -> None
     run.run()
     assert run.standby.state.aborted_fences
     assert not run.error
+
+
+@pytest.mark.parametrize("path", [standby_methods.STATUS.path, methods.HASH_KV.path])
+@pytest.mark.parametrize("regains_quorum", [True, False])
+def test_promotion_waits_for_an_election_in_the_source(path: str, regains_quorum: bool) -> None:
+    """The source has lost its leader before the checks, or loses it in the middle of them."""
+
+    def cut_source(run: PromotionRun) -> None:
+        def cut(call: SimulatedCall | None = None) -> None:
+            run.network.partitions |= links
+            if call is not None:
+                run.world.call_later(0, call.reset)
+
+        def on_call(call: SimulatedCall) -> None:
+            if call.path == path:
+                run.network.on_call = lambda _: None
+                cut(call)
+
+        links = set(map(frozenset, combinations((x.name for x in run.source.members), 2)))
+        if path == methods.HASH_KV.path:
+            run.world.call_later(_FAULT_LEAD_S, setattr, run.network, "on_call", on_call)
+        else:
+            run.world.call_later(_FAULT_LEAD_S / 2, cut)
+        heals_after_s = CALL_TIMEOUT_S * (0.5 if regains_quorum else 3)
+        run.world.call_later(_FAULT_LEAD_S + heals_after_s, run.network.partitions.clear)
+
+    run = PromotionRun(0, cut_source)
+    run.run()
+    assert not run.error if regains_quorum else NO_LEADER in run.error
 
 
 def test_promotion_is_aborted_if_it_keeps_failing_under_the_fence() -> None:

@@ -10,13 +10,14 @@ from functools import partial
 from typing import Final
 
 from rusd.client import errors
-from rusd.client.errors import StatusError
+from rusd.client.errors import StatusError, is_transient
 from rusd.client.options import resolve_options
 from rusd.extensions.standby.controller import STOPPED_REMEDY, StandbyController
 from rusd.extensions.standby.errors import (
     EXPECTED_ERRORS,
     HistoryConflictError,
     NoQuorumError,
+    RemoteElectionError,
     StaleStateError,
     StandbyError,
 )
@@ -24,7 +25,7 @@ from rusd.extensions.standby.fence import check_fence, new_fence
 from rusd.extensions.standby.forwarding import MAX_SWITCHOVER_S, forwards_writes
 from rusd.extensions.standby.limits import check_own_limits
 from rusd.extensions.standby.metadata import copy_leases
-from rusd.extensions.standby.monitor import check_history, why_not_primary
+from rusd.extensions.standby.monitor import POLL_INTERVAL_S, check_history, why_not_primary
 from rusd.extensions.standby.promotion import NO_FENCE, check_pause
 from rusd.extensions.standby.reads import RETRY_INTERVAL_S
 from rusd.extensions.standby.remote import CALL_TIMEOUT_S, Observation, RemoteCluster
@@ -42,6 +43,8 @@ DEFAULT_BUMP_REVISIONS: Final = 1_000_000_000
 _MAX_BUMP_REVISIONS: Final = 1 << 60
 _MAX_ENDPOINTS: Final = 32
 _DEFERRED_LEASES_TIMEOUT_S: Final = 600.0
+_SOURCE_ELECTION_TIMEOUT_S: Final = CALL_TIMEOUT_S
+"""An election may delay a promotion for as long as a slow response may."""
 
 
 class StandbyCommands:
@@ -99,13 +102,21 @@ class StandbyCommands:
     async def promote(self, request: pb.PromoteRequest) -> pb.PlanResponse:
         """Makes this standby the primary, or with `dry_run` only checks that it can.
 
-        Without a timeout, it starts again if an election in this cluster has interrupted it.
+        It repeats the checks if an election in the source has interrupted them. Without a timeout,
+        it also starts again after an election in this cluster.
         """
+        now = self._context.environment.now
+        deadline = None
         while True:
             term = self._context.replica.raw.term
             before = self._context.state()
             try:
                 return await self._try_promotion(request)
+            except (RemoteElectionError, StatusError) as error:  # only the checks raise these
+                deadline = deadline or now() + _SOURCE_ELECTION_TIMEOUT_S
+                if now() > deadline or (isinstance(error, StatusError) and not is_transient(error)):
+                    raise
+                await asyncio.sleep(POLL_INTERVAL_S)
             except StandbyError as error:
                 is_interrupted = isinstance(error, NoQuorumError)
                 if self._role.state.aborted_fences != before.aborted_fences:

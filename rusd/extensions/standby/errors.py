@@ -25,6 +25,10 @@ class CredentialsRejectedError(StandbyError):
     """The other cluster does not accept the --standby-* credentials as those of a root user."""
 
 
+class RemoteElectionError(StandbyError):
+    """The other cluster has no leader, or has elected one during the step."""
+
+
 class NoQuorumError(StandbyError):
     """This cluster could not confirm or commit something. Another member may be able to."""
 

@@ -24,6 +24,7 @@ from rusd.extensions.standby.errors import (
     EXPECTED_ERRORS,
     CredentialsRejectedError,
     HistoryConflictError,
+    RemoteElectionError,
     StandbyError,
     describe,
 )
@@ -47,6 +48,7 @@ _RENEWALS_PER_STREAM: Final = 32
 _REQUIRE_LEADER: Final = (("hasleader", "true"),)
 _LINEARIZABLE_READ: Final = rpc.RangeRequest(key=b"\0", count_only=True)
 _CREDENTIAL_ERRORS: Final = (errors.PERMISSION_DENIED, errors.AUTH_FAILED, errors.USER_EMPTY)
+_ELECTION_ERRORS: Final = (errors.NO_LEADER, errors.LEADER_CHANGED)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -403,7 +405,8 @@ class RemoteCluster:
         """Reads the cluster's state from the current member, or from the first other that works.
 
         `check` raises HistoryConflictError to reject a member. That error is raised if no member is
-        accepted, and StandbyError or its subclass CredentialsRejectedError if none responds.
+        accepted. If none responds, the error is StandbyError, or its subclass
+        CredentialsRejectedError or RemoteElectionError.
         """
         if (member := self.member) is not None:
             try:
@@ -440,6 +443,8 @@ class RemoteCluster:
                 failures.append(f"{endpoint}: {explain(error)}")
                 if _is_credential_error(error):
                     error_type = CredentialsRejectedError
+                elif error_type is StandbyError and _is_election_error(error):
+                    error_type = RemoteElectionError
             finally:
                 if member is not None and member is not self.member:
                     member.close()
@@ -488,6 +493,10 @@ async def observe_each(
 
 def _is_credential_error(error: BaseException) -> bool:
     return isinstance(error, StatusError) and error.details in _CREDENTIAL_ERRORS
+
+
+def _is_election_error(error: BaseException) -> bool:
+    return isinstance(error, StatusError) and error.details in _ELECTION_ERRORS
 
 
 def is_too_large(error: StatusError) -> bool:

@@ -14,7 +14,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 from rusd.extensions.standby.context import StandbyContext
-from rusd.extensions.standby.errors import EXPECTED_ERRORS, StandbyError
+from rusd.extensions.standby.errors import EXPECTED_ERRORS, RemoteElectionError, StandbyError
 from rusd.extensions.standby.limits import PEER_TIMEOUT_S
 from rusd.extensions.standby.metadata import MAX_LEASES_PER_UPDATE
 from rusd.extensions.standby.monitor import POLL_INTERVAL_S, RemoteMonitor
@@ -108,7 +108,9 @@ class RenewalDetector:
             await asyncio.sleep(_OBSERVATION_S)
             _, renewed, _ = await self._compare(source, sorted(renewed | recent))
         if (await self._monitor.observe(with_auth=False)).term != source.term:
-            raise StandbyError("the source has elected a leader during the checks; try again")
+            raise RemoteElectionError(
+                "the source has elected a leader during the checks; try again"
+            )
         if leases := [each for each in self._lessor if each.id in renewed]:
             raise StandbyError(
                 f"clients still renew leases directly on the source: {_describe(leases)}. A fenced"
