@@ -296,3 +296,34 @@ def test_each_alarm_leads_to_a_defragmentation_that_was_not_needed_before() -> N
             bed.put(3, size=MIB)  # the size is checked at least every 2 MiB
             bed.sleep(3)
             assert bed.member.jobs.remediation_log.counts == {"reclaimed": count, "disarmed": count}
+
+
+def test_member_that_restarts_with_the_alarm_defragments() -> None:
+    with simulated_cluster(1, LARGE_QUOTA_FLAG) as bed:
+        bed.engine.size_bytes = 1001 * MIB
+        bed.put(size=9000)
+        bed.wait_for(lambda: NOSPACE in bed.member.storage.alarms, "the alarm is raised")
+        bed.crash(bed.leader.name)
+
+        def leave_compacted_data(_: object) -> None:
+            bed.engine.size_bytes = bed.engine.reclaimable_bytes = 1001 * MIB
+
+        bed.leader.on_open.append(leave_compacted_data)
+        bed.start(bed.leader.name)
+        counts = bed.wait_for(lambda: bed.leader.member, "it opens").jobs.remediation_log.counts
+        bed.wait_for(lambda: counts["disarmed"], "the alarm is cleared")
+        assert bed.engine.size_bytes == 0
+
+
+@pytest.mark.parametrize("is_space_short", [True, False])
+def test_member_that_is_short_of_memory_compacts_only_for_space(is_space_short: bool) -> None:
+    rule = "--auto-compaction-mode=revision", "--auto-compaction-retention=2"
+    with simulated_cluster(1, LARGE_QUOTA_FLAG, *rule) as bed:
+        keyspace = bed.member.storage.keyspace
+        bed.put(4)
+        bed.member.jobs.space_quota_monitor.max_memory_bytes = 1
+        bed.send(PutRequest(key=b"another"))
+        bed.wait_for(lambda: NOSPACE in bed.member.storage.alarms, "the alarm is raised")
+        bed.engine.size_bytes = 1001 * MIB if is_space_short else 0
+        bed.sleep(2)
+        assert (keyspace.compacted_revision == keyspace.revision - 2) == is_space_short

@@ -527,6 +527,10 @@ async def test_transport_hands_connection_to_thread_and_back(
                 received += buffer[: blocking.recv_into(buffer)]
             done.join()
             assert blocking.sendmsg([b"ab", b"c"]) == 3
+            echo = b""
+            while len(echo) < 3:  # no later write pushes these bytes out
+                echo += buffer[: blocking.recv_into(buffer)]
+            assert echo == b"abc"
             blocking.close()
             return bytes(received)
 
