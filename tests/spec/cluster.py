@@ -6,6 +6,7 @@ from random import Random
 from typing import Final
 
 from rusd.pb.rpc_pb2 import MemberUpdateRequest, PutRequest, RangeRequest
+from rusd.raft.core import TRANSFER_CONTEXT
 from rusd.raft.history import EPOCH_ID_BYTES
 from rusd.raft.message import Message
 from rusd.storage.wal import WalLimits
@@ -27,6 +28,8 @@ _FAULTS: Final = (
     *("isolate", "isolate pair", "pause", "stall disk", "stall backend"),
     *("campaign", "campaign", "move leader", "grow", "grow", "shrink", "update members"),
 )
+_STRANDING_PERIOD: Final = 20
+"""One in so many seeds has only the fault `strand entries`, which other faults would disturb."""
 
 
 def record_trace(seed: int) -> Trace:
@@ -38,6 +41,14 @@ def record_trace(seed: int) -> Trace:
 def _start_election(member: SimulatedMember) -> None:
     if member.member:
         member.machine.post(member.member.consensus.replica.campaign)
+
+
+def _force_election(member: SimulatedMember) -> None:
+    """Campaigns as after a leader transfer, which even the followers of a live leader heed."""
+    if member.member:
+        replica = member.member.consensus.replica
+        member.machine.post(replica.raw._core.campaign, TRANSFER_CONTEXT)
+        member.machine.post(replica.run)
 
 
 class _TracedCluster(SimulatedCluster):
@@ -55,6 +66,8 @@ class _TracedCluster(SimulatedCluster):
             "loss_rate": rng.choice((0.0, 0.05)),
             "faults": tuple(rng.sample(_FAULTS, 7)),
         }
+        if (seed + 1) % _STRANDING_PERIOD == 0:
+            schedule |= {"faults": ("strand entries",), "fault_interval_s": 2.0}
         super().__init__(seed, None, **schedule)
         self._recorded = Trace(seed, self.schedule.members)
         self._recorders: dict[int, MemberRecorder] = {}
@@ -77,7 +90,10 @@ class _TracedCluster(SimulatedCluster):
         return self._recorded
 
     def member_settings(self) -> MemberSettings:
-        return MemberSettings(WalLimits(segment_bytes=64 << 10))  # enough for a whole run
+        limits = WalLimits(segment_bytes=64 << 10)  # enough for a whole run
+        if self.seed // _STRANDING_PERIOD % 2:  # an entry and its replacement in different spans
+            limits = replace(limits, span_bytes=1 << 10)
+        return MemberSettings(limits)
 
     def add_member(self, name: str, *cluster_flags: str) -> None:
         super().add_member(name, *cluster_flags, "--strict-reconfig-check=false")
@@ -155,6 +171,28 @@ class _TracedCluster(SimulatedCluster):
             others = [each for each in self.members.values() if each is not leader]
             for delay_s, other in zip((0.1, 0.4), others, strict=False):
                 self.world.call_later(delay_s, _start_election, other)
+
+    def _strand_entries(self, _member: SimulatedMember, seconds: float) -> None:
+        """Leaves the leader with a longer log than its successor's. It campaigns with that log, and
+        is killed again when the successor may have replaced it.
+        """
+        leader = self.ready_leader()
+        if leader is None:
+            return
+
+        def restart() -> None:
+            if leader.is_running:
+                self._kill(leader, 0.05)
+
+        successor = next(each for each in self.members.values() if each is not leader)
+        later = self.world.call_later
+        self._isolate(leader, 0.7)
+        for number in range(8):
+            later(number * 0.04, self._put, leader)
+        later(0.4, restart)
+        for delay_s, member in (0.1, successor), (0.6, leader), (0.8, leader), (1.0, successor):
+            later(delay_s, _force_election, member)
+        later(1.1 + seconds / 4, restart)
 
     def _update_members(self, member: SimulatedMember, _seconds: float) -> None:
         """Requests two configuration changes at once."""

@@ -11,12 +11,14 @@ from typing import Any, Final
 from unittest.mock import patch
 
 from rusd.node import recovery
+from rusd.raft.log import RaftLog
+from rusd.storage import wal
 from tests.sim import mutations as member_mutations
 from tests.sim.core import mutations as core_mutations
 from tests.sim.runner import FunctionMutation
 from tests.spec.cluster import record_trace
 from tests.spec.models import ACTIONS
-from tests.spec.recorder import Trace
+from tests.spec.recorder import Record, Trace
 from tests.spec.validation import CheckFailedError, find_rejections
 
 _SEEDS: Final = 200
@@ -60,9 +62,29 @@ _MEMBER_BUGS: Final = {
     "count-the-requester-before-a-commit-in-the-term": 5,
     "confirm-other-reads-by-a-request": 7,
 }
-_RECOVERY_BUG: Final = FunctionMutation(
-    recovery._restore_applied_term, "wal.hard_state.term < applied_term", "False"
-)
+_OTHER_BUGS: Final = {
+    "core/vote-for-a-longer-log-of-an-older-term": (
+        FunctionMutation(
+            RaftLog.is_up_to_date, "return term >", "return index > self.last_index or term >"
+        ),
+        19,
+    ),
+    "member/restart-below-the-applied-term": (
+        FunctionMutation(
+            recovery._restore_applied_term, "wal.hard_state.term < applied_term", "False"
+        ),
+        13,
+    ),
+    "member/recover-a-replaced-entry": (
+        FunctionMutation(wal._replay_entries, ">= entry.index", "> entry.index"),
+        19,
+    ),
+    "member/recover-replaced-entries-of-another-span": (
+        FunctionMutation(wal.Wal.entries, "entry.index <= last]", "entry.index]"),
+        39,
+    ),
+}
+"""Planted bugs that the simulators do not have, with their first seeds."""
 
 _FIELD_CHANGES: Final[dict[str, Callable[[Any], object]]] = {
     "term": lambda term: term + 1,
@@ -79,20 +101,38 @@ _FIELD_CHANGES: Final[dict[str, Callable[[Any], object]]] = {
 }
 
 
+def _has_longer_but_older_log(request: Record, voter: Record) -> bool:
+    """Returns whether only the term of the candidate's last entry can prevent this vote."""
+    log = voter["log"]
+    is_free = voter["term"] == request["term"] and voter["vote"] is None
+    return bool(
+        is_free and log and request["index"] > len(log) and request["logTerm"] < log[-1].term
+    )
+
+
 def _count_situations(trace: Trace, counts: Counter[str]) -> None:
     """Counts the situations that the traces must cover. Those that do not occur get a 0."""
+    sent = (message for step in trace.steps for message in step.seen.get("sent", ()))
+    vote_requests = [message for message in sent if message["type"] == "request"]
     for member in trace.members.values():
         steps = [step for step in trace.steps if step.member == member and "log" in step.seen]
         is_writing = False
+        most_durable_entries = 0
         for previous, step in pairwise(steps):
             old = previous.seen
             new = step.seen
             is_restart = step.action == "CrashAndRestart"
+            durable_entries = len(old["wal"]["log"])
+            most_durable_entries = max(most_durable_entries, durable_entries)
             situations = {
                 "overlapping writes": is_writing and step.action == "SubmitWrite",
                 "replaced entries": not is_restart and new["log"][: len(old["log"])] != old["log"],
                 "restarts ahead of the WAL": is_restart and new["log"] != old["wal"]["log"],
                 "growth to four voters": [len(x.get("voters", ())) for x in (old, new)] == [3, 4],
+                "restarts with a shortened WAL": is_restart
+                and durable_entries < most_durable_entries,
+                "votes denied to a longer log": step.action == "LearnTerm"
+                and any(_has_longer_but_older_log(each, new) for each in vote_requests),
             }
             counts.update(situations)
             if step.action in ("SubmitWrite", "Fsync", "CrashAndRestart"):
@@ -185,5 +225,5 @@ TRACE_CHECKS: Final[dict[str, Callable[[Path], str]]] = {
         f"member/{name}": partial(_check_bug, member_mutations.MUTATIONS[name], seed)
         for name, seed in _MEMBER_BUGS.items()
     },
-    "member/restart-below-the-applied-term": partial(_check_bug, _RECOVERY_BUG, 13),
+    **{name: partial(_check_bug, bug, seed) for name, (bug, seed) in _OTHER_BUGS.items()},
 }
