@@ -27,6 +27,7 @@ _NO_RUN_CELLS: Final = "**no recorded run** | | |"
 _TABLE: Final = re.compile(r"(<!-- results (\S+) -->).*?(?=<!-- /results -->)", re.DOTALL)
 """A generated table. Its marker selects jobs with comma-separated patterns."""
 _SUMMARY: Final = re.compile(r"(?<=<!-- summary -->).*?(?=<!-- /summary -->)", re.DOTALL)
+_OPEN_FAILURES: Final = re.compile(r"^## Open failures$(.*?)(?:^## |\Z)", re.DOTALL | re.MULTILINE)
 _COVERAGE_TOTALS: Final = re.compile(r"^\| total \| (\S+)% .*? (\S+)% .*\| (.+) \|$", re.MULTILINE)
 """The last row of the table that `python -m tests.mutation sample --record` writes."""
 
@@ -54,24 +55,13 @@ class JobResult:
         return {each for each in self.parameters if each.partition("=")[0] in FILTERS}
 
     @property
-    def sizes(self) -> dict[str, float]:
-        """The value of each variable that sets a job's length."""
-        given = dict(each.split("=", 1) for each in self.parameters)
-        return {name: float(given.get(name, whole)) for name, whole in WHOLE_RUN_SIZES.items()}
-
-    @property
     def is_shortened(self) -> bool:
-        return any(size < WHOLE_RUN_SIZES[name] for name, size in self.sizes.items())
+        given = dict(each.split("=", 1) for each in self.parameters)
+        return any(float(given.get(name, size)) < size for name, size in WHOLE_RUN_SIZES.items())
 
     @property
     def is_whole(self) -> bool:
         return not (self.filters or self.is_shortened)
-
-    def covers(self, other: "JobResult") -> bool:
-        """Returns whether this run checked at least as much as `other`, and so may replace it."""
-        return self.filters <= other.filters and all(
-            size >= other.sizes[name] for name, size in self.sizes.items()
-        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,16 +85,21 @@ class ResultsPage:
     def update(self, results: Mapping[str, JobResult]) -> None:
         """Records these jobs' results, and rewrites the page's tables.
 
-        The JSON file keeps every failure. Concurrent calls lose no result.
+        For each part that exists, the record keeps the latest whole run and the failures since.
+        Concurrent calls lose no result.
         """
         lock = os.open(self.root / "docs", os.O_RDONLY)
         try:
             fcntl.flock(lock, fcntl.LOCK_EX)
             runs = self._load()
             for name, new in results.items():
-                kept = [old for old in runs.get(name, []) if not (old.passed and new.covers(old))]
-                runs[name] = [*kept, new]
-            merged = {name: list(map(asdict, each)) for name, each in runs.items()}
+                if new.is_whole:
+                    runs[name] = [new]
+                elif not new.passed:
+                    runs.setdefault(name, []).append(new)
+            merged = {
+                name: list(map(asdict, runs[name])) for name in runs.keys() & self.descriptions
+            }
             (self.root / _RESULTS).write_text(json.dumps(merged, indent=1, sort_keys=True) + "\n")
             (self.root / _PAGE).write_text(self.render())
         finally:
@@ -117,11 +112,11 @@ class ResultsPage:
         return _SUMMARY.sub(lambda _: f"\n\n{self._summary(page)}\n\n", tables)
 
     def _runs_by_job(self) -> dict[str, dict[str, list[JobResult]]]:
-        """Returns the current runs of each job's parts."""
+        """Returns the recorded runs of each job's parts."""
         results = self._load()
         jobs: dict[str, dict[str, list[JobResult]]] = {}
         for name in self.descriptions:
-            jobs.setdefault(job_of(name), {})[name] = _current_runs(results.get(name, []))
+            jobs.setdefault(job_of(name), {})[name] = results.get(name, [])
         return jobs
 
     def _summary(self, page: str) -> str:
@@ -142,8 +137,10 @@ class ResultsPage:
             if names:
                 status += f" {label}: {_format_code(names)}."
         ((lines, branches, killed),) = _COVERAGE_TOTALS.findall(page)
+        open_failures = "".join(_OPEN_FAILURES.findall(page)).count("\n* ")
         return (
             f"* **Long jobs:** {status}\n"
+            f"* **[Open failures](#open-failures):** {open_failures}.\n"
             f"* **Coverage:** {lines} % of lines and {branches} % of branches,"
             " by the quick and medium tests outside the simulator.\n"
             f"* **Mutation score:** those tests kill {killed} random mutants of the core packages."
@@ -203,19 +200,8 @@ def _summarize(parts: Mapping[str, list[JobResult]]) -> tuple[str, list[str]]:
 
 
 def _has_passed_whole(runs: list[JobResult]) -> bool:
-    """`runs` are one part's current runs, of which the first has the greatest extent."""
+    """`runs` are one part's recorded runs, of which only the first can be whole."""
     return bool(runs) and runs[0].passed and runs[0].is_whole
-
-
-def _current_runs(runs: list[JobResult]) -> list[JobResult]:
-    """Returns the runs that no later run has replaced. A whole run also replaces a longer pass."""
-    return [
-        run
-        for index, run in enumerate(runs)
-        if not any(
-            later.covers(run) or (run.passed and later.is_whole) for later in runs[index + 1 :]
-        )
-    ]
 
 
 def _format_cells(result: JobResult) -> str:

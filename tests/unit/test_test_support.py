@@ -82,65 +82,53 @@ def _run_with(settings: str, program: str, page: ResultsPage) -> list[str]:
 def test_only_jobs_that_ran_change_their_results(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("MINUTES", "1.4")
+    monkeypatch.setenv("MINUTES", "12")
     page = _new_page(tmp_path, dict.fromkeys("abc", "x"))
     impossible = _job("true", ("no-such-program",))
     run_jobs({"a": _job("true"), "b": _job("true $MINUTES")}, require_all=False, page=page)
-    run_jobs({"a": _job("false"), "b": impossible, "c": impossible}, require_all=False, page=page)
+    run_jobs(
+        {"a": _job("false $MINUTES"), "b": impossible, "c": impossible},
+        require_all=False,
+        page=page,
+    )
     failed, passed, omitted = (row for row in page.render().splitlines() if "| x |" in row)
     assert "FAILED" in failed
+    assert "MINUTES=12" in failed
     assert "passed" in passed
-    assert "MINUTES=1.4" in passed
     assert "no recorded run" in omitted
 
 
-@pytest.mark.parametrize(
-    ("first", "second", "shown"),
-    [
-        ("", "PYTEST_ADDOPTS=-kx", ["passed", "passed, filtered"]),
-        ("MINUTES=2", "MINUTES=1.8", ["passed", "passed, shortened"]),
-        ("MINUTES=0.8", "MINUTES=0.6", ["passed, shortened", "passed, shortened"]),
-        ("MINUTES=12", "MINUTES=2", ["passed"]),
-        ("STORES=a", "STORES=b", ["passed, filtered", "passed, filtered"]),
-        ("MINUTES=0.8", "MINUTES=0.8", ["passed, shortened"]),
-        ("STORES=a MINUTES=0.8", "MINUTES=2", ["passed"]),
-    ],
-)
-def test_partial_run_replaces_only_runs_that_checked_no_more(
-    first: str, second: str, shown: list[str], tmp_path: Path
+@pytest.mark.parametrize("partial_run", ["MINUTES=1.8", "PYTEST_ADDOPTS=-kx", "STORES=a"])
+@pytest.mark.parametrize(("program", "shown"), [("true", "passed"), ("false", "FAILED")])
+def test_partial_pass_replaces_nothing(
+    partial_run: str, program: str, shown: str, tmp_path: Path
 ) -> None:
     page = _new_page(tmp_path, {"a": ""})
-    _run_with(first, "true", page)
-    assert _run_with(second, "true", page) == shown
+    assert _run_with(partial_run, "true", page) == []
+    _run_with("MINUTES=2", program, page)
+    assert _run_with(partial_run, "true", page) == [shown]
 
 
-@pytest.mark.parametrize(
-    ("failing", "passing", "shown"),
-    [
-        ("MINUTES=2", "MINUTES=1.8", ["FAILED", "passed, shortened"]),
-        ("MINUTES=2", "STORES=a", ["FAILED", "passed, filtered"]),
-        ("MINUTES=12", "MINUTES=2", ["FAILED", "passed"]),
-        ("MINUTES=2", "MINUTES=2", ["passed"]),
-        ("STORES=a MINUTES=0.8", "MINUTES=2", ["passed"]),
-    ],
-)
-def test_failure_stays_recorded_and_is_shown_until_a_pass_covers_it(
-    failing: str, passing: str, shown: list[str], tmp_path: Path
-) -> None:
+def test_record_keeps_the_latest_whole_run_and_the_failures_since(tmp_path: Path) -> None:
     page = _new_page(tmp_path, {"a": ""})
-    for _ in range(2):
-        _run_with(failing, "false", page)
-    for _ in range(2):
-        assert _run_with(passing, "true", page) == shown
-    recorded = json.loads((tmp_path / "docs/long-checks.json").read_text())
-    assert [run["passed"] for run in recorded["a"]] == [False, False, True]
+    for settings, program, shown in (
+        ("MINUTES=1.8", "false", ["FAILED, shortened"]),
+        ("MINUTES=12", "true", ["passed"]),
+        ("MINUTES=1.8", "false", ["passed", "FAILED, shortened"]),
+        ("STORES=a", "false", ["passed", "FAILED, shortened", "FAILED, filtered"]),
+        ("STORES=a", "true", ["passed", "FAILED, shortened", "FAILED, filtered"]),
+        ("MINUTES=2", "false", ["FAILED"]),
+        ("MINUTES=2", "true", ["passed"]),
+    ):
+        assert _run_with(settings, program, page) == shown
+        assert len(json.loads((tmp_path / "docs/long-checks.json").read_text())["a"]) == len(shown)
 
 
-def test_failure_that_a_long_pass_has_covered_stays_replaced(tmp_path: Path) -> None:
-    page = _new_page(tmp_path, {"a": ""})
-    for program in "false", "true":
-        _run_with("MINUTES=12", program, page)
-    assert _run_with("MINUTES=2", "true", page) == ["passed"]
+def test_record_drops_the_parts_that_no_longer_exist(tmp_path: Path) -> None:
+    page = _new_page(tmp_path, {"a": "", "b": ""})
+    run_jobs({"a": _job("true"), "b": _job("false")}, require_all=True, page=page)
+    ResultsPage(tmp_path, {"a": ""}).update({})
+    assert json.loads((tmp_path / "docs/long-checks.json").read_text()).keys() == {"a"}
 
 
 def test_job_has_passed_only_when_all_its_parts_have(tmp_path: Path) -> None:
@@ -157,7 +145,10 @@ def test_job_has_passed_only_when_all_its_parts_have(tmp_path: Path) -> None:
 def test_summary_counts_only_jobs_whose_runs_have_all_passed_whole(tmp_path: Path) -> None:
     page = _new_page(tmp_path, dict.fromkeys(("a", "b/1", "b/2"), ""))
     totals = "| total | 91.9% of 1,000 | 83.7% of 200 | 11 of 12 |"
-    (tmp_path / "docs/testing.md").write_text(f"<!-- summary --><!-- /summary -->\n{totals}\n")
+    failures = "## Open failures\n\n* one,\n  on two lines\n* two\n\n## Untested\n\n* three\n"
+    (tmp_path / "docs/testing.md").write_text(
+        f"<!-- summary --><!-- /summary -->\n{totals}\n{failures}"
+    )
     run_jobs({"b/1": _job("true")}, require_all=True, page=page)
     for settings, program, shown in (
         ("MINUTES=1.8", "true", r"0 of 2 have passed whole\. Incomplete: `a`, `b`\."),
@@ -168,6 +159,7 @@ def test_summary_counts_only_jobs_whose_runs_have_all_passed_whole(tmp_path: Pat
         assert re.search(shown, page.render())
     assert "91.9 % of lines and 83.7 % of branches" in page.render()
     assert "kill 11 of 12 random" in page.render()
+    assert "(#open-failures):** 2." in page.render()
 
 
 def test_name_of_a_part_selects_its_own_parts() -> None:
