@@ -17,7 +17,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.12", "3.13", "3.14"]
+        python: ["3.11", "3.12", "3.13"]  # .ci/run has the newest
     container:
       image: python:${{ matrix.python }}
       options: --init
@@ -49,6 +49,10 @@ jobs:
       options: --privileged --init  # some tests create namespaces and mount file systems
     steps:
       - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8  # v5.0.0
+      - uses: actions/cache@5a3ec84eff668545956fd18022155c47e93e2684  # v4.2.3
+        with:  # not rusd's own builds, which each run must make as a user would
+          path: ~/.cache/rusd-tests/etcd-*
+          key: etcd-${{ hashFiles('tests/fetch-etcd', 'tests/support/etcd-*/go.sum') }}
       - run: .github/prepare-container
       - run: .ci/run
       - run: make docs

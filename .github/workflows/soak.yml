@@ -15,7 +15,7 @@ jobs:
       matrix:
         jobs:
           - sim
-          - spec core fuzz kills
+          - spec core macos fuzz kills
           - disk-faults/quarantine disk-faults/quarantine-wal-dir
           - >-
             disk-faults/apply disk-faults/archive disk-faults/archive-restore disk-faults/backup disk-faults/bootstrap

@@ -122,7 +122,6 @@ SLOW: Final = {
     ),
     "tests": Job("python -m pytest -m 'slow and not soak'"),
     "compiled": Job("tests/support/test-compiled $VENV/tested", ("cc",), build=Build.OWN),
-    "macos": Job(f"{_MACOS} pytest tests/unit", build=Build.INTERPRETED),
 }
 
 SOAK: Final = {
@@ -172,6 +171,11 @@ SOAK: Final = {
         "tests/support/test-core",
         build=Build.INTERPRETED,
         checks="the quick tests, with all extensions deleted",
+    ),
+    "macos": Job(
+        f"{_MACOS} pytest tests/unit",
+        build=Build.INTERPRETED,
+        checks="the unit tests, with macOS's system calls emulated",
     ),
     "sim/matrix": Job(
         "python -m tests.sim.matrix --compiled",
