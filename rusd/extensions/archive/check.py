@@ -63,6 +63,8 @@ class ChainCheckResult:
     """Why the newest archived changes cannot be restored from the newest base backup; empty if they
     can.
     """
+    has_manifest: bool = True
+    """Whether a base backup is listed, even one that cannot be restored."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +114,7 @@ class ChainChecker:
         self._check_count += 1
         self._schedule_scrub()
         if not listing.manifests:
-            return ChainCheckResult(last, failure="there is no base backup")
+            return ChainCheckResult(last, failure="there is no base backup", has_manifest=False)
         try:
             base = self._verify_base(store, listing).manifest
         except OBJECT_ERRORS as error:

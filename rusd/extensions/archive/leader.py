@@ -10,6 +10,7 @@ import asyncio
 import shutil
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing
+from dataclasses import replace
 from functools import partial
 from math import inf
 from typing import Final
@@ -347,7 +348,7 @@ class ArchiveSession:
             # Safety: no later segment reveals a lost tail as a gap.
             if result.last_sequence < own and not result.failure:
                 missing = f"segment {result.last_sequence + 1} and later ones are missing"
-                result = ChainCheckResult(result.last_sequence, result.base, newest, missing)
+                result = replace(result, failure=missing)
             self._writer.header_hashes = {each: hashes[each] for each in hashes if each >= own}
             self._errors_by_task.pop("check", None)
             self._apply_check_result(result, started_at)
@@ -369,7 +370,7 @@ class ArchiveSession:
                 self._base_sequence = result.base.sequence
                 self._next_base_backup_at = self._now() + self._settings.base_interval - age
         if result.failure:
-            if was_intact and (result.base is not None or status.recovery_point_at > -inf):
+            if was_intact and (result.has_manifest or status.recovery_point_at > -inf):
                 self._context.remediation_log.record(
                     "archive-gap",
                     "the archive has a gap; taking a new base backup",

@@ -81,6 +81,17 @@ async def test_lost_or_corrupt_object_is_reported_and_closed_by_a_base_backup(
     assert archive.restored_value() == b"last"
 
 
+async def test_base_backup_that_was_lost_while_the_member_was_stopped_is_reported(
+    archive: ArchiveHarness,
+) -> None:
+    for gaps in (0, 0, 1):  # a new archive and an intact one have none
+        if gaps:
+            archive.objects("*.zst")[0].unlink()
+        async with archive.run_member("data") as member:
+            await archive.put(member, b"value")
+            assert member.jobs.remediation_log.counts["archive-gap"] == gaps
+
+
 async def test_lost_tail_is_reported_while_no_later_segment_shows_the_gap(
     archive: ArchiveHarness,
 ) -> None:
