@@ -119,6 +119,7 @@ class RemoteMonitor:
         """Callbacks that run after each observation that may have changed `is_auth_outdated`."""
         self.on_closed: list[Callable[[], None]] = []
         """Callbacks that run when the observations are forgotten."""
+        self._rejection_count = 0
         self._remote = pb.Remote()
         self._cluster = RemoteCluster((), context.config, context.environment)
         self._reset()
@@ -174,6 +175,7 @@ class RemoteMonitor:
         cluster = self._current_cluster()
         copied = context.keyspace.revision if context.role.is_standby else 0
         started_at = self._now()
+        earlier_rejections = self._rejection_count
         try:
             source = await cluster.observe(
                 with_auth, partial(check_history, context.state(), copied)
@@ -182,6 +184,7 @@ class RemoteMonitor:
             self._is_failing = True
             if isinstance(error, CredentialsRejectedError) and cluster is self._current_cluster():
                 self._is_rejected = True
+                self._rejection_count += 1
                 self._notify()
             raise
         if cluster is not self._current_cluster():
@@ -192,7 +195,9 @@ class RemoteMonitor:
             self._primary_revisions.append(_LagSample(source.revision, started_at))
         self._responded_at = self._now()
         self._is_failing = False
-        self._is_rejected = False
+        # Safety: a slow response may predate a rejection that has arrived in the meantime.
+        if self._rejection_count == earlier_rejections:
+            self._is_rejected = False
         self.auth_version = max(self.auth_version, source.auth_version or self.auth_version)
         self._drop_reached()
         unreached = self._unreached
