@@ -96,12 +96,12 @@ def is_etcd_data_dir(data_dir: Path) -> bool:
 
 
 def reject_overlooked_etcd_data(data_dir: Path, volume: Path) -> None:
-    """Raises EtcdDataError if `data_dir` has no data of rusd, while `volume` or a directory in it
+    """Raises EtcdDataError if `data_dir` has no database, while `volume` or a directory in it
     has data of etcd. The member would otherwise serve an empty store in etcd's place.
 
     Bitnami's image, for one, keeps its data in the directory `data` of its volume.
     """
-    if exists(data_dir / _FORMAT_FILE) or not is_directory(volume):
+    if exists(data_dir / _FORMAT_FILE) or is_etcd_data_dir(data_dir) or not is_directory(volume):
         return
     for directory in (volume, *sorted(volume.iterdir())):
         try:
@@ -117,8 +117,7 @@ def reject_overlooked_etcd_data(data_dir: Path, volume: Path) -> None:
             raise EtcdDataError(directory, "presumably: this user may not read it") from None
         if directory != data_dir:
             raise EtcdDataError(directory, f"rusd would start empty in {data_dir}")
-        if not is_etcd_data_dir(directory):
-            raise EtcdDataError(directory, "it has a WAL but no member/snap/db")
+        raise EtcdDataError(directory, "it has a WAL but no member/snap/db")
 
 
 def _format_of(level: int) -> int:

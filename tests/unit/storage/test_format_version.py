@@ -105,6 +105,7 @@ def test_format_file_beside_a_replaced_member_directory_is_ignored(tmp_path: Pat
         (["other/member/wal/0.wal"], "would start empty"),
         (["other/member/snap/db", "other/member/FORMAT"], None),
         (["other/member/snap/db", "own/member/FORMAT"], None),
+        (["other/member/snap/db", "own/member/snap/db"], None),  # restored by etcdutl
         (["other/notes"], None),
         (["a/notes", "other/member/snap/db"], "would start empty"),
     ],
