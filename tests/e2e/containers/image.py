@@ -190,7 +190,6 @@ def check_compose_guide(engine: DockerEngine, checkout: Path) -> None:
     written.append("written/last")
     engine.run(*_ETCDCTL, "del", "--prefix", "written/")
     at_revision = recover.args[-1].replace("10m", str(put["header"]["revision"]))
-    (checkout / "backup.db").unlink()
     _retry_until("Restored", partial(engine.run, *shell, at_revision))
     for step in restore:
         step()
