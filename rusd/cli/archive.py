@@ -21,7 +21,13 @@ from rusd.cli.ctl.base import command
 from rusd.cli.ctl.errors import CommandError, bad_arguments_error, unsupported_format_error
 from rusd.cli.ctl.flags import TEXT, TIME_SPEC_HELP, flag
 from rusd.cli.ctl.session import CommandSession
-from rusd.cli.ctl.snapshot import NEW_MEMBER_FLAGS, new_member_identity, print_members, progress_bar
+from rusd.cli.ctl.snapshot import (
+    NEW_MEMBER_FLAGS,
+    new_member_directories,
+    new_member_identity,
+    print_members,
+    progress_bar,
+)
 from rusd.cli.ctl.time_spec import parse_time_spec
 from rusd.cli.table import format_size
 from rusd.maintenance.archive_status import describe_recovery_point
@@ -213,6 +219,7 @@ def restore(
     timeline: str,
     accept_data_loss: bool,
     output: Path | None,
+    data_dir: str,
     wal_dir: str,
     bump_revision: int | None,
     **member_flags: Any,
@@ -226,7 +233,8 @@ def restore(
     from rusd.statemachine.ids import cluster_id
     from rusd.storage.restore_staging import RestoreError, staged_restore
 
-    data, identity = new_member_identity(**member_flags)
+    identity = new_member_identity(**member_flags)
+    path, wal_dir = (output, "") if output else new_member_directories(data_dir, wal_dir, identity)
     try:
         if output is not None and exists(output):
             raise RestoreError(f"{output} already exists")
@@ -236,7 +244,7 @@ def restore(
 
             chosen = catalog.choose_timeline(timeline)
             target = _recovery_target(at, at_index)
-            with _staged_output(output) if output else staged_restore(data, wal_dir) as staged:
+            with _staged_output(output) if output else staged_restore(path, wal_dir) as staged:
                 recovery = prepare_recovery(
                     catalog, chosen, target, staged.directory, progress_bar, accept_data_loss
                 )
@@ -265,7 +273,7 @@ def restore(
     for warning in filter(None, (*recovery.warnings, mismatch)):
         click.echo(f"Warning: {warning}", err=True)
     click.echo(
-        f"Restored timeline {chain.timeline.name} at {point} to {output or data}"
+        f"Restored timeline {chain.timeline.name} at {point} to {path}"
         + (f"; it continues at revision {metadata.revision}" if bump.mark_compacted else "")
     )
     if output is None:

@@ -8,25 +8,28 @@ They accept what users give to etcd's official image and to Bitnami's
    Bitnami's image or for this one. A setting that cannot have its effect is an error if the member
    would lose data or be less protected without it.
 3. A member that starts as root continues as the owner of the data directory, and so does a command
-   that changes its data. A restore stays root to read its input, and gives that user the result.
+   that changes its data.
+4. A restore has the member's directories and checks. It stays root to read its input, and gives the
+   result to the member's user.
 """
 
 import os
 import shutil
 import stat
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, MutableMapping, Sequence
+from contextlib import chdir
 from pathlib import Path
 from typing import Final, NamedTuple, NoReturn
 
 from rusd import cli
-from rusd.config import ConfigError, load
+from rusd.config import Config, ConfigError, load
 from rusd.config.errors import exit_with_config_error
 from rusd.config.flags import DEFAULTS, FLAGS
 from rusd.config.loader import HELP_FLAGS, parse_command_line
 from rusd.config.root_password import TRUE_VALUES
 from rusd.runtime.files import exists, list_directory
-from rusd.runtime.ownership import RESTORES_FOR_OWNER, closest_status, owner_of
+from rusd.runtime.ownership import PERMISSION_ADVICE, PLACE_RESTORE, RESTORE_OWNER, transfer_tree
 
 _ALIASES: Final[Mapping[str, tuple[str, ...]]] = {
     "rusd": (),
@@ -45,6 +48,7 @@ _BITNAMI_AUTH_VARIABLES: Final = frozenset(
 )
 """Bitnami's start script requires one of these, so they identify a service for that image."""
 _BITNAMI_RESTORE_VARIABLES: Final = ("ETCD_START_FROM_SNAPSHOT", "ETCD_DISASTER_RECOVERY")
+_DIRECTORY_VARIABLES: Final = ("ETCD_CONFIG_FILE", "ETCD_DATA_DIR", "ETCD_WAL_DIR", "ETCD_NAME")
 
 
 class Volumes(NamedTuple):
@@ -92,7 +96,7 @@ class Volumes(NamedTuple):
         """Returns the default data directory, of any of the images, that has data, or else one that
         is on a volume. `name` is the member's.
 
-        Raises ConfigError if several have data, and OSError.
+        Raises ConfigError if several have data, or if the data misses the volume, and OSError.
         """
         # Before 3.5.7, the working directory of etcd's image was the root.
         official = (each / f"{name}.etcd" for each in (Path.cwd(), self.root))
@@ -103,7 +107,13 @@ class Volumes(NamedTuple):
             raise ConfigError(
                 f"found data in {' and '.join(map(str, used))}: choose one with ETCD_DATA_DIR"
             )
-        return used[0] if used else next(filter(self.is_persistent, known), None)
+        on_volume = next(filter(self.is_persistent, (*used, *known)), None)
+        if used and on_volume not in (None, used[0]):
+            raise ConfigError(
+                f"the data in {used[0]} would be lost with the container, because it is not on the "
+                f"volume: move it to {on_volume}, or choose one with ETCD_DATA_DIR"
+            )
+        return used[0] if used else on_volume
 
 
 def main() -> NoReturn:
@@ -130,9 +140,9 @@ def main() -> NoReturn:
             "; run the container as the owner of the volume (--user or runAsUser), which is "
             "900:900 if this image has created it, or 1001:0 in /bitnami"
         )
-        is_denied = isinstance(error, PermissionError)
+        is_denied = isinstance(error, PermissionError) and not PERMISSION_ADVICE.get()
         exit_with_config_error(ConfigError(f"{error}{advice if is_denied else ''}"))
-    RESTORES_FOR_OWNER.set(os.getuid() == 0)
+    PLACE_RESTORE.set(_place_restore)
     sys.argv = [shutil.which("rusd") or "rusd", *args]
     cli.main()
 
@@ -146,7 +156,9 @@ def expand_aliases(argv: Sequence[str]) -> list[str]:
     if argv[0].startswith(_BITNAMI_SCRIPTS):
         return ["healthcheck"] if argv[0].endswith("/healthcheck.sh") else list(argv)
     args = [*_ALIASES.get(os.path.basename(argv[0]), ()), *argv[1:]]
-    return expand_aliases(args) if args and os.path.basename(args[0]) in _ALIASES else args
+    # A flag such as --data-dir=/etcd also ends in a program's name.
+    is_alias = args and not args[0].startswith("-") and os.path.basename(args[0]) in _ALIASES
+    return expand_aliases(args) if is_alias else args
 
 
 def default_variables(
@@ -161,7 +173,7 @@ def default_variables(
         return flags.get(flag) or environ.get(_variable_of(flag), "")
 
     variables = {}
-    is_for_bitnami = not _BITNAMI_AUTH_VARIABLES.isdisjoint(environ)
+    is_for_bitnami = _is_for_bitnami(environ)
     if is_for_bitnami and not environ.get("ALLOW_NONE_AUTHENTICATION"):
         variables["ALLOW_NONE_AUTHENTICATION"] = "no"  # a password may be empty by mistake
     if not flags and exists(volumes.bitnami_config):
@@ -184,7 +196,8 @@ def default_variables(
         has_tls = "https:" in setting("advertise-client-urls") or setting("cert-file")
         scheme = "https" if has_tls else "http"
         defaults["listen-client-urls"] = f"{scheme}://0.0.0.0:2379"
-        defaults["advertise-client-urls"] = f"{scheme}://localhost:2379"
+        # As in Bitnami's image. The member would replace localhost with the container's address.
+        defaults["advertise-client-urls"] = f"{scheme}://127.0.0.1:2379"
     return variables | {
         _variable_of(flag): value
         for flag, value in defaults.items()
@@ -235,13 +248,23 @@ def check_volumes(data_dir: Path, volumes: Volumes) -> None:
 
 
 def member_owner(data_dir: Path, volumes: Volumes) -> tuple[int, int]:
-    """Returns the user and group IDs for a member: those of its data, or Bitnami's if root has
-    opened Bitnami's volume to that user, as with `chmod 777`. Raises OSError.
+    """Returns the user and group IDs for a member: those of its data, or of the directory in which
+    that is created. Raises OSError.
+
+    Bitnami's user takes root's place in a service for that image, unless only root can use the
+    volume, and in a new volume at its path that root has opened to it.
     """
-    status = closest_status(data_dir)
-    is_open = status.st_mode & (stat.S_IWGRP if status.st_gid == 0 else stat.S_IWOTH)
-    is_new = data_dir == volumes.bitnami and not exists(data_dir / "member")
-    return _BITNAMI_OWNER if status.st_uid == 0 and is_open and is_new else owner_of(data_dir)
+    status = _closest_status(data_dir)
+    # The Helm chart sets Bitnami's variables too.
+    if _is_for_bitnami(os.environ) and not data_dir.is_relative_to(volumes.rusd):
+        top = volumes.containing(data_dir) or volumes.root
+        is_bitnamis = not _is_only_for_root(top.stat(), os.W_OK if top == data_dir else os.X_OK)
+    else:
+        is_new = data_dir == volumes.bitnami and not exists(data_dir / "member")
+        is_bitnamis = is_new and not _is_only_for_root(status, os.W_OK)
+    if status.st_uid == 0 and is_bitnamis:
+        return _BITNAMI_OWNER
+    return status.st_uid, status.st_gid
 
 
 def become_owner(data_dir: Path) -> None:
@@ -251,9 +274,12 @@ def become_owner(data_dir: Path) -> None:
     Without the capabilities to switch, it stays root, unless another user's data already exists
     or the directory is Bitnami's. Raises ConfigError in those cases, and OSError.
     """
-    image = Volumes(frozenset())
+    image = Volumes.mounted()
     user, group = member_owner(data_dir, image)
     if os.getuid() == 0 and user != 0:
+        if not exists(data_dir) and _is_only_for_root(_closest_status(data_dir), os.W_OK):
+            data_dir.mkdir(0o700, parents=True)
+            transfer_tree(data_dir, (user, group))
         try:
             os.setgroups([each for each in os.getgroups() if each != 0])
             os.setgid(group)
@@ -267,7 +293,12 @@ def become_owner(data_dir: Path) -> None:
                 ) from error
         else:
             os.environ["HOME"] = str(image.rusd)
-    if exists(data_dir):
+            PERMISSION_ADVICE.set(
+                f"the image has switched from root to user {user}:{group} for the data in "
+                f"{data_dir}: give that user access, for example with chown"
+            )
+    # Safety: any other directory with this mode is the host's, such as /tmp, and has other users.
+    if data_dir in (image.rusd, image.bitnami) and os.getuid() != 0 and exists(data_dir):
         status = data_dir.stat()
         if (status.st_uid, stat.S_IMODE(status.st_mode)) == (os.getuid(), _SHARED_MODE):
             data_dir.chmod(0o700)
@@ -280,18 +311,69 @@ def _prepare_member(args: Sequence[str]) -> Path | None:
         return None
     reject_unsupported_variables(os.environ)
     volumes = Volumes.mounted()
-    os.environ.update(default_variables(flags, os.environ, volumes))
-    if os.environ.get("ETCD_CONFIG_FILE") == str(volumes.bitnami_config):
-        os.chdir(volumes.bitnami_home)  # for the file's relative paths
-    config = load(args, os.environ)
+    config = _load_member_config(args, os.environ, volumes)
     data_dir = Path(config.data_dir).absolute()
     # A standby starts empty on purpose, and copies etcd's data through the client API.
     if not config.standby_of:
         check_volumes(data_dir, volumes)
-    check_persistence("data-dir", Path(config.data_dir), volumes)
-    if config.wal_dir:
-        check_persistence("wal-dir", Path(config.wal_dir), volumes)
+    _check_directories(config.data_dir, config.wal_dir, volumes)
     return data_dir
+
+
+def _place_restore(data_dir: str, wal_dir: str, name: str) -> tuple[str, str]:
+    """The image's `PLACE_RESTORE`. Without --data-dir, it restores to where a member without flags
+    has its data. It also sets `RESTORE_OWNER`. Raises ConfigError and OSError.
+    """
+    volumes = Volumes.mounted()
+    if data_dir:
+        _check_directories(data_dir, wal_dir, volumes)
+    else:
+        # The member's other variables may be valid only with its flags.
+        environ = {each: os.environ.get(each, "") for each in _DIRECTORY_VARIABLES}
+        if name != DEFAULTS.name:
+            environ["ETCD_NAME"] = name
+        if _is_for_bitnami(os.environ):
+            environ["ALLOW_NONE_AUTHENTICATION"] = "yes"
+        with chdir("."):  # returns from Bitnami's working directory
+            config = _load_member_config((), environ, volumes)
+            _check_directories(config.data_dir, wal_dir or config.wal_dir, volumes)
+            data_dir = os.path.abspath(config.data_dir)
+            wal_dir = wal_dir or (config.wal_dir and os.path.abspath(config.wal_dir))
+    if os.getuid() == 0:
+        RESTORE_OWNER.set(member_owner(Path(data_dir).absolute(), volumes))
+    return data_dir, wal_dir
+
+
+def _load_member_config(
+    args: Sequence[str], environ: MutableMapping[str, str], volumes: Volumes
+) -> Config:
+    """Adds the image's defaults to `environ`, and changes to the member's working directory."""
+    environ.update(default_variables(parse_command_line(args), environ, volumes))
+    if environ.get("ETCD_CONFIG_FILE") == str(volumes.bitnami_config):
+        os.chdir(volumes.bitnami_home)  # for the file's relative paths
+    return load(args, environ)
+
+
+def _check_directories(data_dir: str, wal_dir: str, volumes: Volumes) -> None:
+    check_persistence("data-dir", Path(data_dir), volumes)
+    if wal_dir:
+        check_persistence("wal-dir", Path(wal_dir), volumes)
+
+
+def _is_for_bitnami(environ: Mapping[str, str]) -> bool:
+    return not _BITNAMI_AUTH_VARIABLES.isdisjoint(environ)
+
+
+def _closest_status(data_dir: Path) -> os.stat_result:
+    """Returns the status of the data, or of the directory in which it is created."""
+    paths = (data_dir / "member", data_dir, *data_dir.parents)
+    return next(each for each in paths if exists(each)).stat()
+
+
+def _is_only_for_root(status: os.stat_result, access: int) -> bool:
+    """Returns whether a directory is root's, and denies Bitnami's user `access`, such as W_OK."""
+    permissions = status.st_mode >> 3 if status.st_gid == 0 else status.st_mode
+    return status.st_uid == 0 and not permissions & access
 
 
 def _variable_of(flag: str) -> str:

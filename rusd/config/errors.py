@@ -3,6 +3,8 @@
 import sys
 from typing import NoReturn
 
+from rusd.runtime.ownership import permission_advice
+
 
 class ConfigError(Exception):
     """The configuration is invalid. The message is one line, and the process exits with
@@ -16,6 +18,6 @@ class ConfigError(Exception):
 
 def exit_with_config_error(error: ConfigError) -> NoReturn:
     """Prints a configuration error on one line, and exits with its exit code."""
-    text = str(error).replace("\n", "\\n")
+    text = "; ".join(filter(None, (str(error), permission_advice(error)))).replace("\n", "\\n")
     print(f"rusd: {text}", file=sys.stderr)
     raise SystemExit(error.exit_code)

@@ -17,6 +17,7 @@ from rusd.node.errors import CorruptDataDirError
 from rusd.pb.fields import is_repeated
 from rusd.pb.rpc_pb2 import TxnRequest
 from rusd.runtime.log import Logger
+from rusd.runtime.ownership import permission_advice
 from rusd.statemachine.apply import REQUEST_PARSERS
 from rusd.statemachine.entry import RequestKind
 from rusd.storage.errors import CorruptWalError
@@ -45,13 +46,15 @@ def is_corruption(error: Exception) -> bool:
 
 
 def advice_fields(error: Exception) -> dict[str, str]:
-    """Returns `{"advice": ...}` for the log line about a fatal error, if its cause is corruption or
-    a full disk. Returns an empty dict for other errors.
+    """Returns `{"advice": ...}` for the log line about a fatal error, if its cause is corruption, a
+    full disk or the image's choice of user. Returns an empty dict for other errors.
     """
     if is_corruption(error):
         return {"advice": CORRUPTION_ADVICE}
     if os.strerror(errno.ENOSPC) in str(error):
         return {"advice": DISK_FULL_ADVICE}
+    if advice := permission_advice(error):
+        return {"advice": advice}
     return {}
 
 

@@ -1,29 +1,31 @@
-"""Decides which user owns a member's data in the container image, and transfers files to it."""
+"""Carries the container image's choice of directories and user to the commands that it runs."""
 
 import errno
 import os
+from collections.abc import Callable
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Final, NoReturn
 
-from rusd.runtime.files import exists
-
-RESTORES_FOR_OWNER: Final = ContextVar("restores_for_owner", default=False)
-"""Whether a restore gives its files to the `owner_of` the data directory. Only the image sets it:
-elsewhere, the owner of a parent directory may be a user who must not read the data.
+PLACE_RESTORE: Final[ContextVar[Callable[[str, str, str], tuple[str, str]]]] = ContextVar(
+    "place_restore", default=lambda data_dir, wal_dir, name: (data_dir or f"{name}.etcd", wal_dir)
+)
+"""Maps a restore's --data-dir, --wal-dir and --name to its data and WAL directories, or raises
+ConfigError. The image replaces it.
 """
+RESTORE_OWNER: Final[ContextVar[tuple[int, int] | None]] = ContextVar("restore_owner", default=None)
+"""The user and group IDs to which a restore gives its files. Only the image sets them: elsewhere,
+the owner of a parent directory may be a user who must not read the data.
+"""
+PERMISSION_ADVICE: Final = ContextVar("permission_advice", default="")
+"""What to add to a denied permission. The image sets it, because it chooses the user."""
 
 
-def closest_status(data_dir: Path) -> os.stat_result:
-    """Returns the status of the data, or of the directory in which it is created."""
-    paths = (data_dir / "member", data_dir, *data_dir.parents)
-    return next(each for each in paths if exists(each)).stat()
-
-
-def owner_of(data_dir: Path) -> tuple[int, int]:
-    """Returns the user and group IDs of the data, or of the directory in which it is created."""
-    status = closest_status(data_dir)
-    return status.st_uid, status.st_gid
+def permission_advice(error: BaseException | None) -> str:
+    """Returns `PERMISSION_ADVICE` if a PermissionError has led to `error`, and otherwise ""."""
+    while error is not None and not isinstance(error, PermissionError):
+        error = error.__context__
+    return "" if error is None else PERMISSION_ADVICE.get()
 
 
 def transfer_tree(directory: Path, owner: tuple[int, int]) -> None:

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Final
 
 from rusd.runtime.files import exists, is_directory, is_regular_file, list_directory
-from rusd.runtime.ownership import RESTORES_FOR_OWNER, owner_of, transfer_tree
+from rusd.runtime.ownership import RESTORE_OWNER, transfer_tree
 from rusd.storage.datadir import lock_directory, make_directory, sync_directory, wal_directory
 from rusd.storage.wal import read_intact_frames
 
@@ -59,7 +59,7 @@ def staged_restore(data_dir: Path, wal: str) -> Iterator[StagedRestore]:
     wal_dir = wal_directory(data_dir, wal).resolve()
     if wal_dir.is_relative_to(member):
         wal_dir = staging / wal_dir.relative_to(member.parent)
-    owner = owner_of(member.parent) if RESTORES_FOR_OWNER.get() else None
+    owner = RESTORE_OWNER.get()
     new_data_dir = _topmost_missing(member.parent)
     new_wal_dir = _topmost_missing(wal_dir)
     with ExitStack() as locked, ExitStack() as undo:

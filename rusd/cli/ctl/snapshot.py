@@ -48,7 +48,7 @@ NEW_MEMBER_FLAGS: Final = (
     flag("initial-cluster-token", TEXT, "etcd-cluster", "Token of the new cluster."),
     flag("initial-advertise-peer-urls", TEXT, "http://localhost:2380", "This member's peer URLs."),
 )
-"""The flags that describe a member of the restored cluster, for `new_member_identity`."""
+"""The flags that describe a member of the restored cluster, and its directories."""
 _DATA_LOST_EXIT_CODE: Final = 7
 """The exit status of `snapshot salvage` when it wrote a snapshot but could not recover all data.
 etcdctl does not use this status.
@@ -156,6 +156,7 @@ def verify(session: CommandSession, args: tuple[str, ...], skip_hash_check: bool
 def restore(
     session: CommandSession,  # noqa: ARG001
     args: tuple[str, ...],
+    data_dir: str,
     wal_dir: str,
     skip_hash_check: bool,
     bump_revision: int,
@@ -174,7 +175,8 @@ def restore(
         raise bad_arguments_error(
             "--mark-compacted required if --bump-revision > 0, disallowed otherwise"
         )
-    data, identity = new_member_identity(**member_flags)
+    identity = new_member_identity(**member_flags)
+    data, wal_dir = new_member_directories(data_dir, wal_dir, identity)
     bump = RevisionBump(bump_revision, mark_compacted)
     with _open_snapshot(args, "restore") as backup:
         if not skip_hash_check:
@@ -233,23 +235,42 @@ def salvage(
     click.echo("Nothing was lost")
 
 
-def new_member_identity(data_dir: str, name: str, **cluster: str) -> "tuple[Path, MemberIdentity]":
+def new_member_identity(**flags: str) -> "MemberIdentity":
     """Validates the restore flags (--name, --initial-cluster and so on), and returns the new
-    member's data directory and identity, including its member and cluster IDs.
+    member's identity, including its member and cluster IDs.
 
     Raises `CommandError`.
     """
     from rusd.config import ConfigError, load
+    from rusd.config.flag_types import parse_initial_cluster
     from rusd.config.validate import check_bootstrap
     from rusd.node.identity import bootstrap_identity
 
-    flags = {"name": name, "data-dir": data_dir or f"{name}.etcd", **cluster}
     try:
         config = load([f"--{each.replace('_', '-')}={text}" for each, text in flags.items()], {})
+        # As in etcdutl, and unlike a member's, the default does not follow --name.
+        config = config._replace(initial_cluster=parse_initial_cluster(flags["initial_cluster"]))
         check_bootstrap(config)
     except ConfigError as error:
         raise CommandError(str(error)) from None
-    return Path(config.data_dir), bootstrap_identity(config)
+    return bootstrap_identity(config)
+
+
+def new_member_directories(
+    data_dir: str, wal_dir: str, identity: "MemberIdentity"
+) -> tuple[Path, str]:
+    """Returns the data directory and the WAL directory, or "", for a restore with these flags.
+
+    Raises `CommandError`.
+    """
+    from rusd.config import ConfigError
+    from rusd.runtime.ownership import PLACE_RESTORE
+
+    try:
+        data_dir, wal_dir = PLACE_RESTORE.get()(data_dir, wal_dir, identity.member.name)
+    except (ConfigError, OSError) as error:
+        raise CommandError(str(error)) from None
+    return Path(data_dir), wal_dir
 
 
 def print_members(identity: "MemberIdentity") -> None:

@@ -4,6 +4,7 @@ import errno
 import os
 import subprocess
 import sys
+from contextvars import copy_context
 from itertools import product
 from pathlib import Path
 from unittest.mock import Mock
@@ -13,11 +14,19 @@ import pytest
 from rusd.cli import container
 from rusd.cli.container import Volumes, check_volumes, default_variables, expand_aliases
 from rusd.config import ConfigError, load
+from rusd.config.errors import exit_with_config_error
+from rusd.node.error_reporter import advice_fields
 from rusd.runtime.ownership import transfer_tree
 from rusd.storage.format_version import EtcdDataError
 from tests.support.backup.files import put_record, restore_snapshot, write_snapshot
 
 _BITNAMI = {"ALLOW_NONE_AUTHENTICATION": "yes"}
+_ENTRY_POINT = """
+from pathlib import Path
+from rusd.cli.container import Volumes, main
+Volumes.mounted = lambda: Volumes(frozenset([Path({root!r}, {mounted!r})]), Path({root!r}))
+main()
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -28,6 +37,20 @@ def _image_working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 
 def _volumes(root: Path, *mounted: str) -> Volumes:
     return Volumes(frozenset(root / each for each in ("var/lib/rusd", *mounted)), root)
+
+
+def _restore_in_image(
+    root: Path, mounted: str, flags: str, environ: dict[str, str]
+) -> subprocess.CompletedProcess[str]:
+    """Runs the image's `etcdutl snapshot restore`, with one volume and a private snapshot."""
+    backup = write_snapshot(root / "backup", dict([put_record(2)]))
+    backup.chmod(0o600)
+    program = _ENTRY_POINT.format(root=str(root), mounted=mounted)
+    restore = ["etcdutl", "snapshot", "restore", os.path.relpath(backup), "--skip-hash-check"]
+    command = [sys.executable, "-c", program, *restore, *flags.split()]
+    return subprocess.run(
+        command, env=os.environ | environ, capture_output=True, text=True, check=False
+    )
 
 
 def _touch(path: Path) -> None:
@@ -41,6 +64,8 @@ def _touch(path: Path) -> None:
         ("rusd", ""),
         ("rusd --name etcd", "--name etcd"),
         ("rusd etcd --name a", "--name a"),
+        ("rusd etcd --data-dir=/etcd", "--data-dir=/etcd"),
+        ("rusd --data-dir=/var/lib/rusd", "--data-dir=/var/lib/rusd"),
         ("rusd /usr/local/bin/etcd", ""),
         ("rusd rusd doctor", "doctor"),
         ("rusd etcdctl get etcd", "ctl get etcd"),
@@ -84,6 +109,13 @@ def test_two_directories_with_data_need_a_choice(tmp_path: Path) -> None:
         _volumes(tmp_path).find_data_dir("default")
 
 
+def test_data_beside_the_volume_needs_a_choice(tmp_path: Path) -> None:
+    _touch(data := tmp_path / "var/lib/etcd/default.etcd/member/FORMAT")
+    assert Volumes(frozenset(), tmp_path).find_data_dir("default") == data.parents[1]
+    with pytest.raises(ConfigError, match=r"would be lost .* move it to .*/var/lib/rusd"):
+        _volumes(tmp_path).find_data_dir("default")
+
+
 @pytest.mark.parametrize(
     ("flags", "environ", "listened"),
     [
@@ -120,6 +152,7 @@ def test_member_listens_as_in_the_image_that_the_service_was_written_for(
     variables = environ | default_variables(flags, environ, Volumes(frozenset(), tmp_path))
     config = load([f"--{name}={value}" for name, value in flags.items()], variables)
     assert [url.host for url in config.listen_client_urls] == [host]
+    assert config.advertise_client_urls[0].host in ("localhost", "127.0.0.1")
 
 
 def test_empty_root_password_must_be_allowed(tmp_path: Path) -> None:
@@ -188,6 +221,37 @@ def test_bitnami_user_takes_a_new_volume_that_is_open_to_it(
     assert container.member_owner(volumes.bitnami, volumes) == (0, 0)
 
 
+@pytest.mark.skipif(os.getuid() != 0, reason="needs a directory of root")
+@pytest.mark.parametrize(
+    ("mounted", "mode", "data_dir", "user"),
+    [
+        ("bitnami/etcd", 0o777, "bitnami/etcd/data", 1001),
+        ("bitnami/etcd", 0o755, "bitnami/etcd/data", 1001),
+        ("bitnami/etcd", 0o700, "bitnami/etcd/data", 0),
+        ("data", 0o777, "data", 1001),
+        ("data", 0o755, "data", 0),
+        ("var/lib/rusd", 0o777, "var/lib/rusd", 0),
+    ],
+)
+def test_service_for_bitnami_is_root_only_on_a_volume_that_needs_it(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    mounted: str,
+    mode: int,
+    data_dir: str,
+    user: int,
+) -> None:
+    monkeypatch.setenv("ALLOW_NONE_AUTHENTICATION", "yes")
+    volumes = _volumes(tmp_path, mounted)
+    (tmp_path / mounted).mkdir(parents=True)
+    (tmp_path / mounted).chmod(mode)
+    assert container.member_owner(tmp_path / data_dir, volumes) == (user, 0)
+    _touch(tmp_path / data_dir / "member/FORMAT")
+    assert container.member_owner(tmp_path / data_dir, volumes) == (user, 0)
+    os.chown(tmp_path / data_dir / "member", 900, 901)
+    assert container.member_owner(tmp_path / data_dir, volumes) == (900, 901)
+
+
 @pytest.mark.parametrize(
     ("etcd", "data_dir"),
     [
@@ -220,8 +284,61 @@ def test_root_becomes_the_owner_of_the_data_directory(
     monkeypatch.setattr(os, "getgroups", lambda: [0, 2000])
     for name in ("setgroups", "setgid", "setuid"):  # these would change the test process
         monkeypatch.setattr(os, name, calls.append)
-    container.become_owner(tmp_path / "new" / "data")
+    copy_context().run(container.become_owner, tmp_path / "new" / "data")
     assert calls == ([[2000], 901, 900] if owner else [])
+
+
+@pytest.fixture
+def _no_switch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keeps `become_owner` from changing the test process."""
+    if os.getuid() != 0:
+        pytest.skip("only root can switch users")
+    monkeypatch.setattr(Volumes, "mounted", lambda: _volumes(tmp_path))
+    monkeypatch.setenv("HOME", "/root")
+    for name in ("setgroups", "setgid", "setuid"):
+        monkeypatch.setattr(os, name, Mock())
+
+
+@pytest.mark.usefixtures("_no_switch")
+def test_bitnami_user_gets_a_new_directory_in_a_volume_of_root(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("ALLOW_NONE_AUTHENTICATION", "yes")
+    tmp_path.chmod(0o755)
+    copy_context().run(container.become_owner, tmp_path / "data")
+    assert (tmp_path.stat().st_uid, (tmp_path / "data").stat().st_uid) == (0, 1001)
+
+
+@pytest.mark.usefixtures("_no_switch")
+def test_denied_permission_names_the_user_that_the_image_has_switched_to(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    os.chown(tmp_path, 900, 901)
+    context = copy_context()
+    context.run(container.become_owner, tmp_path)
+    for cause in (PermissionError(), FileNotFoundError()):
+        error = ConfigError("--key-file")
+        error.__context__ = cause
+        with pytest.raises(SystemExit):
+            context.run(exit_with_config_error, error)
+        for text in (capsys.readouterr().err, str(context.run(advice_fields, cause))):
+            assert ("user 900:901" in text) == isinstance(cause, PermissionError)
+
+
+@pytest.mark.usefixtures("_no_switch")
+@pytest.mark.parametrize(
+    ("data_dir", "owner", "mode"),
+    [("var/lib/rusd", 900, 0o700), ("var/lib/rusd", 0, 0o1777), ("data", 900, 0o1777)],
+)
+def test_only_a_volume_with_the_images_own_mode_is_made_private(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, data_dir: str, owner: int, mode: int
+) -> None:
+    (directory := tmp_path / data_dir).mkdir()
+    directory.chmod(0o1777)
+    os.chown(directory, owner, owner)
+    monkeypatch.setattr(os, "getuid", lambda: owner)
+    container.become_owner(directory)
+    assert directory.stat().st_mode & 0o7777 == mode
 
 
 @pytest.mark.parametrize(
@@ -244,16 +361,48 @@ def test_only_commands_that_change_existing_data_switch_users(command: str, swit
 @pytest.mark.parametrize("flags", ["", "--data-dir .", "--data-dir a/data --wal-dir b/wal"])
 @pytest.mark.medium
 def test_root_restores_a_private_snapshot_for_the_owner_of_the_volume(
-    tmp_path: Path, flags: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flags: str
 ) -> None:
-    backup = write_snapshot(tmp_path / "backup", dict([put_record(2)]))
-    backup.chmod(0o600)
     (volume := tmp_path / "volume").mkdir()
     os.chown(volume, 900, 901)
-    etcdutl = [sys.executable, "-c", "from rusd.cli.container import main; main()", "etcdutl"]
-    restore = ["snapshot", "restore", str(backup), "--skip-hash-check"]
-    subprocess.check_call([*etcdutl, *restore, *flags.split()], cwd=volume)
+    monkeypatch.chdir(volume)
+    _restore_in_image(tmp_path, "volume", flags, {}).check_returncode()
     assert {(each.stat().st_uid, each.stat().st_gid) for each in volume.rglob("*")} == {(900, 901)}
+
+
+@pytest.mark.parametrize(
+    ("mounted", "flags", "environ", "expected"),
+    [
+        ("var/lib/rusd", "", {}, "var/lib/rusd"),
+        ("bitnami/etcd", "", _BITNAMI, "bitnami/etcd/data"),
+        ("var/lib/etcd", "", {"ETCD_NAME": "a"}, "var/lib/etcd/a.etcd"),
+        ("d", "", {"ETCD_DATA_DIR": "../../../d", "ETCD_LISTEN_CLIENT_URLS": "http://[::]:1"}, "d"),
+        ("var/lib/etcd", "--data-dir=a", {"ETCD_DATA_DIR": "unused"}, "var/lib/etcd/a"),
+        ("bitnami/etcd", "--data-dir=data", _BITNAMI, None),
+    ],
+)
+@pytest.mark.medium
+def test_restore_goes_where_the_member_has_its_data_or_fails(
+    tmp_path: Path, mounted: str, flags: str, environ: dict[str, str], expected: str | None
+) -> None:
+    (tmp_path / mounted).mkdir(parents=True, exist_ok=True)
+    (tmp_path / mounted).chmod(0o755)
+    result = _restore_in_image(tmp_path, mounted, flags, environ)
+    restored = [path.parent for path in tmp_path.rglob("member")]
+    assert restored == ([tmp_path / expected] if expected else []), result.stderr
+    assert (result.returncode == 0) if expected else ("would be lost" in result.stderr)
+    if environ == _BITNAMI and os.getuid() == 0:
+        assert all((each / "member").stat().st_uid == 1001 for each in restored)
+
+
+@pytest.mark.medium
+def test_restore_uses_the_directories_of_bitnamis_configuration_file(tmp_path: Path) -> None:
+    volumes = _volumes(tmp_path)
+    _touch(volumes.bitnami_config)
+    volumes.bitnami_config.write_text("{data-dir: data, wal-dir: wal}")
+    _restore_in_image(tmp_path, "opt/bitnami/etcd", "", _BITNAMI).check_returncode()
+    assert (volumes.bitnami_home / "data/member").is_dir()
+    assert list(volumes.bitnami_home.glob("wal/*.log"))
 
 
 @pytest.mark.skipif(os.getuid() != 0, reason="only root can change a file's owner")

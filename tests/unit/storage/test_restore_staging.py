@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from rusd.raft.message import Entry
-from rusd.runtime.ownership import RESTORES_FOR_OWNER
+from rusd.runtime.ownership import RESTORE_OWNER
 from rusd.storage.restore_staging import RestoreError, is_unused_volume, staged_restore
 from rusd.storage.wal import Wal
 from tests.support.backup.files import put_record, restore_snapshot, write_snapshot
@@ -171,7 +171,7 @@ def test_restore_for_the_owner_transfers_all_that_it_creates(
     inodes: set[int] = set()
     monkeypatch.setattr(os, "chown", lambda path, *_, **at: inodes.add(os.stat(path, **at).st_ino))
     context = copy_context()
-    context.run(RESTORES_FOR_OWNER.set, is_for_owner)
+    context.run(RESTORE_OWNER.set, (900, 900) if is_for_owner else None)
     context.run(restore_files, tmp_path / "a" / "data", str(tmp_path / "b" / "wal"))
     names = [name for name in tree(tmp_path) if (tmp_path / name).stat().st_ino in inodes]
     assert names == transferred.split()
