@@ -177,7 +177,12 @@ DAYS: Final = FlagType(
     go_literals.format_duration,
 )
 URLS: Final = FlagType("urls", parse_urls)
-LIST: Final = FlagType("list", lambda text: tuple(text.split(",")) if text else ())
+LIST: Final = FlagType("list", lambda text: tuple(dict.fromkeys(text.split(","))) if text else ())
+_LEVEL_NAME: Final = choice("debug", "info", "warn", "error", "panic", "fatal")
+_LEVEL_ALIASES: Final = {"warning": "warn", "dpanic": "panic"}
+LOG_LEVEL: Final = _LEVEL_NAME._replace(
+    parse=lambda text: _LEVEL_NAME.parse(_LEVEL_ALIASES.get(text.lower(), text.lower()))
+)
 ORIGINS: Final = FlagType(
     "urls|*",
     lambda text: (text,) if text == "*" else tuple(url.text for url in parse_urls(text)),

@@ -19,6 +19,7 @@ from rusd.config.flag_types import (
     INITIAL_CLUSTER,
     INT,
     LIST,
+    LOG_LEVEL,
     LOG_ROTATION,
     MILLISECONDS,
     ORIGINS,
@@ -193,7 +194,9 @@ class Config(NamedTuple):
         BYTES_UINT32, "1572864", "maximum size of a client request, in bytes"
     )
     max_concurrent_streams: int = _member_flag(
-        UINT32, "4294967295", "maximum number of open streams per client connection"
+        UINT32,
+        "4294967295",
+        "maximum number of open streams per client connection; 0 means no limit",
     )
     grpc_keepalive_min_time: float = _member_flag(
         SECONDS,
@@ -498,11 +501,7 @@ class Config(NamedTuple):
         "default",
         "log destinations: stderr (the default), stdout, systemd/journal, or file paths",
     )
-    log_level: str = _logging_flag(
-        choice("debug", "info", "warn", "error", "panic", "fatal"),
-        "info",
-        "minimum severity to log",
-    )
+    log_level: str = _logging_flag(LOG_LEVEL, "info", "minimum severity to log")
     log_format: str = _logging_flag(choice("json", "console"), "json", "format of log lines")
     enable_log_rotation: bool = _logging_flag(
         BOOL, "false", "rotate the log file when it reaches its maximum size"
@@ -591,6 +590,8 @@ class Config(NamedTuple):
     """Seconds of history to keep; 0.0 when automatic compaction is off or by revision."""
     auto_compaction_revisions: int = 0
     """Revisions of history to keep; 0 when automatic compaction is off or periodic."""
+    is_peer_url_detected: bool = False
+    """Whether the advertised peer URL is the default route's address, which may change."""
     root_password: str = ""
     """The password from --root-password-file or ETCD_ROOT_PASSWORD; "" if there is none."""
     ignored: tuple[str, ...] = ()
@@ -604,6 +605,12 @@ class Config(NamedTuple):
     def uses_discovery(self) -> bool:
         """Whether a new member finds its peers through DNS or a discovery service."""
         return bool(self.discovery_srv or self.discovery_token)
+
+    @property
+    def has_explicit_peer_urls(self) -> bool:
+        """Whether --initial-advertise-peer-urls says where this member must be registered."""
+        is_default = self.initial_advertise_peer_urls == DEFAULTS.initial_advertise_peer_urls
+        return not is_default and not self.is_peer_url_detected
 
     @property
     def client_facing_urls(self) -> tuple[Url, ...]:

@@ -1,7 +1,7 @@
-"""Default flag values for a member started with `--join`.
+"""Default flag values that depend on this machine's addresses.
 
-The member's name defaults to the host name, and its URLs to the local address through which it
-reaches the cluster. It also listens for clients on loopback.
+With `--join`, the member's name defaults to the host name, and its URLs to the local address
+through which it reaches the cluster. It also listens for clients on loopback.
 """
 
 import ipaddress
@@ -11,6 +11,7 @@ from itertools import product
 from typing import Any, Final
 
 from rusd.config.errors import ConfigError
+from rusd.config.flags import DEFAULTS, FLAGS
 from rusd.config.url import Url, parse_url
 from rusd.runtime.resolver import look_up_host
 
@@ -25,6 +26,8 @@ _WILDCARD_ADDRESSES: Final = ("0.0.0.0", "::")
 
 _CONNECT_TIMEOUT_S: Final = 2.0
 """As for a peer connection."""
+_UNROUTED_ADDRESS: Final = ("192.88.99.1", 9)
+"""An address that is out of use (RFC 7526), so that only a default route leads to it."""
 
 
 def add_join_defaults(values: dict[str, Any]) -> None:
@@ -49,6 +52,31 @@ def add_join_defaults(values: dict[str, Any]) -> None:
         values.setdefault(listen, local_urls)
 
 
+def advertise_default_host(values: dict[str, Any]) -> list[str]:
+    """Replaces a default advertised URL with the address of the default route, if the first listen
+    URL is on 0.0.0.0, as etcd does. Returns the names of the flags that it has changed.
+    """
+    changed = []
+    for listen, advertise, *_ in _URL_FLAGS:
+        default = getattr(DEFAULTS, FLAGS[advertise].field)
+        first = values.get(listen, default)[0]
+        if first.host == "0.0.0.0" and values.get(advertise, default) == default:
+            try:
+                address = _source_address(socket.AF_INET, socket.SOCK_DGRAM, _UNROUTED_ADDRESS)
+            except OSError:  # no route; the errno depends on how it is blocked
+                continue
+            values[advertise] = (_make_url("http", address, first.port),)
+            changed.append(advertise)
+    return changed
+
+
+def _source_address(family: int, kind: int, target: tuple[Any, ...]) -> str:
+    with socket.socket(family, kind) as probe:
+        probe.settimeout(_CONNECT_TIMEOUT_S)
+        probe.connect(target)
+        return str(probe.getsockname()[0])
+
+
 def _make_url(scheme: str, address: str, port: int) -> Url:
     return parse_url(f"{scheme}://{f'[{address}]' if ':' in address else address}:{port}")
 
@@ -67,10 +95,7 @@ def _local_address(urls: Iterable[Url]) -> str:
         for kind, address in product(kinds, found.records):
             try:
                 family, *_, target = socket.getaddrinfo(address, url.port, type=kind)[0]
-                with socket.socket(family, kind) as probe:
-                    probe.settimeout(_CONNECT_TIMEOUT_S)
-                    probe.connect(target)
-                    return str(probe.getsockname()[0])
+                return _source_address(family, kind, target)
             except OSError as error:
                 reason = f"{url}: {error}"
     raise ConfigError(f"--join: {reason}")

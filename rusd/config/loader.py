@@ -8,18 +8,34 @@ from rusd.config.errors import ConfigError
 from rusd.config.feature_gates import IMPLEMENTED_GATES
 from rusd.config.flag_types import InitialMember, bool_from_yaml
 from rusd.config.flags import DEFAULTS, FLAGS, Config, FlagSupport, ServerFlag
-from rusd.config.join_defaults import add_join_defaults
+from rusd.config.join_defaults import add_join_defaults, advertise_default_host
 from rusd.config.root_password import read_root_password
 from rusd.config.validate import parse_retention, validate_config
 
-# An empty value of these flags means the default.
 _DEFAULT_IF_EMPTY: Final = (
     "data-dir",
     "listen-peer-urls",
     "listen-client-urls",
     "initial-advertise-peer-urls",
     "advertise-client-urls",
+    "log-level",
+    "log-format",
+    "log-rotation-config-json",
 )
+_DEFAULT_IF_ZERO: Final = (
+    "snapshot-count",
+    "max-concurrent-streams",
+    "warning-unary-request-duration",
+    "watch-progress-notify-interval",
+    "compaction-batch-limit",
+    "compaction-sleep-interval",
+)
+_MIN_SECONDS: Final = {
+    "raft-read-timeout": 5.0,
+    "raft-write-timeout": 5.0,
+    "watch-progress-notify-interval": 0.1,
+}
+"""etcd's minimums, to which it raises lower values."""
 _DISCOVERY_FIELDS: Final = ("discovery_srv", "discovery_token", "discovery_endpoints")
 HELP_FLAGS: Final = frozenset(("help", "h", "help-all"))
 """The flags that print help instead of starting a member."""
@@ -58,18 +74,20 @@ def load(args: Sequence[str], environ: Mapping[str, str]) -> Config:
             raise ConfigError(
                 "--advertise-client-urls is required when --listen-client-urls is set explicitly"
             )
-    for name in _DEFAULT_IF_EMPTY:
-        if name in values and not values[name]:
-            del values[name]
+    _normalize_values(values)
     if values.get("join"):
         add_join_defaults(values)
+    detected = advertise_default_host(values)
     notices += [text for name, text in _DEPRECATION_WARNINGS.items() if name in values]
     values.pop("v2-deprecation", None)
     fields: dict[str, Any] = {FLAGS[name].field: value for name, value in values.items()}
     own_name = fields.get("name", DEFAULTS.name)
     fields.setdefault("data_dir", f"{own_name}.etcd")
     urls = fields.get("initial_advertise_peer_urls", DEFAULTS.initial_advertise_peer_urls)
-    single_member = (InitialMember(own_name, urls),)
+    single_member = (InitialMember(own_name or DEFAULTS.name, urls),)
+    # etcd recognizes the default by its value, so it follows the name even if it is spelled out.
+    if own_name != DEFAULTS.name and fields.get("initial_cluster") == DEFAULTS.initial_cluster:
+        del fields["initial_cluster"]
     fields.setdefault(
         "initial_cluster", () if any(map(fields.get, _DISCOVERY_FIELDS)) else single_member
     )
@@ -84,10 +102,22 @@ def load(args: Sequence[str], environ: Mapping[str, str]) -> Config:
     return config._replace(
         auto_compaction_period=seconds,
         auto_compaction_revisions=revisions,
+        is_peer_url_detected="initial-advertise-peer-urls" in detected,
         ignored=tuple(
             flag.name for flag in config.non_default_flags() if flag.support is FlagSupport.IGNORED
         ),
     )
+
+
+def _normalize_values(values: dict[str, Any]) -> None:
+    """Replaces the values that etcd does not take literally."""
+    for name in (*_DEFAULT_IF_EMPTY, *_DEFAULT_IF_ZERO):
+        if name in values and not values[name]:
+            del values[name]
+    for name in _MIN_SECONDS.keys() & values:
+        values[name] = max(values[name], _MIN_SECONDS[name])
+    if values.get("grpc-keepalive-timeout") == 0:
+        values["grpc-keepalive-interval"] = 0.0
 
 
 def parse_command_line(args: Sequence[str]) -> dict[str, str]:
@@ -138,7 +168,7 @@ def _suggest_flag(name: str) -> str:
 
 def _parse_flag_value(flag: ServerFlag, text: str) -> object:
     try:
-        return flag.value_type.parse(text)
+        return flag.value_type.parse(text) if text or flag.name not in _DEFAULT_IF_EMPTY else None
     except ValueError as error:
         raise ConfigError(
             f'invalid value "{text}" for flag -{flag.name}: {error}', exit_code=2
@@ -178,31 +208,39 @@ def _read_file(path: str) -> tuple[dict[str, object], list[str]]:
     raw_values: dict[str, str] = {}
     notices = [f"loaded {path}; other flags and environment variables are not used"]
     for key, name, text in _flatten_entries(path, _load_yaml(path)):
-        if name in FLAGS or is_deprecated(name):
-            raw_values[name] = bool_from_yaml(text) if _is_switch(name) else text
-        else:
+        if name not in FLAGS and not is_deprecated(name):
             notices.append(f"unrecognized key {key} in {path}: it has no effect")
+        elif text is not None:
+            raw_values[name] = bool_from_yaml(text) if _is_switch(name) else text
     notices += migrate_deprecated_flags(raw_values)
     values: dict[str, object] = {}
     for name, text in raw_values.items():
-        if text:
+        if text or name == "initial-cluster-token":  # an empty token gives other IDs
             value_type = FLAGS[name].value_type
             try:
                 values[name] = value_type.parse(value_type.from_yaml(text))
             except ValueError as error:
                 reason = f'invalid "{text}" for {name}: {error}'
                 raise ConfigError(f"--config-file: {path}: {reason}") from None
+    if values.get("self-signed-cert-validity") == 0:  # an error only as a flag
+        del values["self-signed-cert-validity"]
+    has_discovery = values.keys() & {"discovery-srv", "discovery-endpoints"}
+    if has_discovery and values.get("initial-cluster") == DEFAULTS.initial_cluster:
+        del values["initial-cluster"]
     return values, notices
 
 
 def _load_yaml(path: str) -> object:
-    """Loads a YAML file, keeping every scalar as the string that was written. Raises
+    """Loads a YAML file, keeping every scalar except null as the string that was written. Raises
     ConfigError.
     """
     import yaml  # only needed with --config-file
 
     class Loader(yaml.SafeLoader):
-        yaml_implicit_resolvers = {"<": yaml.SafeLoader.yaml_implicit_resolvers["<"]}
+        yaml_implicit_resolvers = {
+            first: [each for each in resolvers if each[0].endswith((":merge", ":null"))]
+            for first, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
+        }
 
     try:
         with open(path, encoding="utf-8") as file:
@@ -249,11 +287,11 @@ a map from its keys to flag names.
 
 def _flatten_entries(
     path: str, content: object, section: str = ""
-) -> Iterator[tuple[str, str, str]]:
+) -> Iterator[tuple[str, str, str | None]]:
     """Flattens a parsed YAML configuration file into (YAML key, flag name, value text) tuples. An
     unknown key inside a nested section gets the flag name "".
     """
-    if content in _YAML_NULLS:
+    if content in (None, ""):
         return
     if not isinstance(content, dict):
         raise ConfigError(f"--config-file: {path}{section and f': {section}'} is not a mapping")
@@ -271,10 +309,7 @@ def _flatten_entries(
             yield str(key), name, _to_flag_text(value)
 
 
-_YAML_NULLS: Final = ("", "~", "null", "Null", "NULL", None)
-
-
-def _to_flag_text(value: object) -> str:
+def _to_flag_text(value: object) -> str | None:
     if isinstance(value, list):
-        return ",".join(map(_to_flag_text, value))
-    return "" if value in _YAML_NULLS else str(value)
+        return ",".join(_to_flag_text(each) or "" for each in value)
+    return None if value is None else str(value)

@@ -50,7 +50,9 @@ def parse_url(text: str) -> Url:
         parts = urllib.parse.urlsplit(text)
     except ValueError as error:
         raise ValueError(f'parse "{text}": {error}') from None
-    if "://" not in text or parts.scheme not in ("http", "https", "unix", "unixs"):
+    has_slashes = "://" in text
+    has_scheme = has_slashes or text.startswith(("unix:/", "unixs:/"))
+    if not has_scheme or parts.scheme not in ("http", "https", "unix", "unixs"):
         raise ValueError(f"URL scheme must be http, https, unix, or unixs: {text}")
     if parts.scheme in ("unix", "unixs"):
         path = parts.netloc + parts.path
@@ -60,7 +62,7 @@ def parse_url(text: str) -> Url:
             )
         # Keep a relative path relative: the absolute path may be too long for a socket.
         host = path if "/" in path else f"./{path}"
-        return Url(parts.scheme, host, 0, f"{parts.scheme}://{path}")
+        return Url(parts.scheme, host, 0, f"{parts.scheme}://{path}" if has_slashes else text)
     if parts.path:
         raise ValueError(f"URL must not contain a path: {text}")
     match = re.fullmatch(r"(\[[^\[\]]*\]|[^:\[\]@]*):([0-9]+)", parts.netloc)
@@ -74,8 +76,8 @@ def parse_url(text: str) -> Url:
 
 
 def parse_urls(text: str) -> tuple[Url, ...]:
-    """Parses comma-separated URLs, and returns them sorted. Raises ValueError."""
-    return sort_urls(map(parse_url, text.split(","))) if text else ()
+    """Parses comma-separated URLs, and returns each once, sorted. Raises ValueError."""
+    return sort_urls({*map(parse_url, text.split(","))}) if text else ()
 
 
 def sort_urls(urls: Iterable[Url]) -> tuple[Url, ...]:

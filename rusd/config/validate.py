@@ -80,6 +80,8 @@ def _check_discovery(config: Config) -> None:
     endpoints = config.discovery_endpoints
     if bool(config.discovery_token) != bool(endpoints):
         raise ConfigError("both --discovery-token and --discovery-endpoints must be set")
+    if not all(map(str.strip, endpoints)):
+        raise ConfigError("--discovery-endpoints must not contain empty endpoints")
     if sum(map(bool, (config.initial_cluster, config.discovery_srv, endpoints))) > 1:
         raise ConfigError(
             "multiple discovery or bootstrap flags are set. "
@@ -115,6 +117,8 @@ def _check_urls(flag: ServerFlag, urls: Iterable[Url]) -> None:
             except ValueError:
                 message = f"--{flag.name}: expected IP in URL for binding ({url})"
                 raise ConfigError(message) from None
+        if "advertise-" in flag.name and not url.host:
+            raise ConfigError(f"--{flag.name}: unexpected empty host ({url})")
 
 
 def _check_tls(config: Config) -> None:
@@ -150,6 +154,8 @@ def _check_timing(config: Config) -> None:
         raise ConfigError(
             f"--election-timeout[{election}ms] is too long, and should be set less than 50000ms"
         )
+    if config.compact_hash_check_time == 0:
+        raise ConfigError("--compact-hash-check-time must be >0 (set to 0s)")
 
 
 def _check_tracing(config: Config) -> None:

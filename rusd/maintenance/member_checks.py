@@ -10,7 +10,6 @@ from typing import Final
 
 from rusd.auth.store import AuthStore
 from rusd.config import Config
-from rusd.config.flags import DEFAULTS
 from rusd.config.url import Url
 from rusd.maintenance.diagnostics import (
     DoctorCheck,
@@ -216,9 +215,8 @@ def check_peer_urls(
     if own is None:
         return
     registered = ", ".join(own.peerURLs)
-    advertised = config.initial_advertise_peer_urls
-    flags = sorted(url.text for url in advertised)
-    if advertised != DEFAULTS.initial_advertise_peer_urls and flags != sorted(own.peerURLs):
+    flags = sorted(url.text for url in config.initial_advertise_peer_urls)
+    if config.has_explicit_peer_urls and flags != sorted(own.peerURLs):
         yield Finding(
             DoctorCheck.PEER_URLS,
             Severity.WARNING,

@@ -16,7 +16,6 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from rusd.config import Config
-from rusd.config.flags import DEFAULTS
 from rusd.config.url import LookupFailedError, look_up_hosts, same_urls
 from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
 from rusd.maintenance.revision_times import RevisionTimeIndex
@@ -246,8 +245,7 @@ class HistoryMonitor:
         """
         registered = self.data_summary().own_urls
         advertised = self._advertised_urls
-        flag = self._config.initial_advertise_peer_urls
-        if flag == DEFAULTS.initial_advertise_peer_urls or registered == advertised:
+        if not self._config.has_explicit_peer_urls or registered == advertised:
             return registered
         if self._resolved_urls[0] != registered:
             results = await look_up_hosts((*registered, *advertised))

@@ -90,6 +90,38 @@ def test_positional_argument_exits_with_1(args: list[str], word: str) -> None:
     assert config_error(*args) == (f"'{word}' is not a valid flag", 1)
 
 
+@pytest.mark.parametrize(
+    ("given_flag", "meant"),
+    [
+        ("--snapshot-count=0", ""),
+        ("--max-concurrent-streams=0", ""),
+        ("--warning-unary-request-duration=0", ""),
+        ("--watch-progress-notify-interval=0", ""),
+        ("--watch-progress-notify-interval=1ms", "--watch-progress-notify-interval=100ms"),
+        ("--compaction-batch-limit=0", ""),
+        ("--compaction-sleep-interval=0", ""),
+        ("--raft-read-timeout=0", ""),
+        ("--raft-write-timeout=1s", ""),
+        ("--log-level=", ""),
+        ("--log-level=Warning", "--log-level=warn"),
+        ("--log-format=", ""),
+        ("--log-outputs=stderr,stderr", "--log-outputs=stderr"),
+    ],
+)
+def test_value_that_etcd_does_not_take_literally_is_replaced(given_flag: str, meant: str) -> None:
+    assert load_config(given_flag) == load_config(*meant.split())
+
+
+def test_values_above_etcds_minimums_are_kept() -> None:
+    loaded = load_config("--raft-read-timeout=6s", "--watch-progress-notify-interval=200ms")
+    assert (loaded.raft_read_timeout, loaded.watch_progress_notify_interval) == (6.0, 0.2)
+
+
+def test_keepalive_timeout_of_zero_disables_pings() -> None:
+    loaded = load_config("--grpc-keepalive-timeout=0", "--grpc-keepalive-interval=1s")
+    assert loaded.grpc_keepalive_interval == 0
+
+
 # The environment
 
 
@@ -221,6 +253,27 @@ def test_config_file_has_a_discovery_section(tmp_path: Path) -> None:
     assert not loaded.discovery_insecure_transport
     assert (loaded.discovery_user, loaded.discovery_password) == ("ann", "secret")
     assert loaded.initial_cluster == ()
+
+
+@pytest.mark.parametrize(
+    ("text", "field", "value"),
+    [
+        ("initial-cluster-token: ''", "initial_cluster_token", ""),
+        ("initial-cluster-token:", "initial_cluster_token", DEFAULTS.initial_cluster_token),
+        ("initial-cluster-token: ~", "initial_cluster_token", DEFAULTS.initial_cluster_token),
+        ("initial-cluster-token: 'null'", "initial_cluster_token", "null"),
+        ("self-signed-cert-validity: 0", "self_signed_cert_validity", 1),
+        (
+            "{discovery-srv: a, initial-cluster: 'default=http://localhost:2380'}",
+            "initial_cluster",
+            (),
+        ),
+    ],
+)
+def test_config_file_has_etcds_rules_for_unset_values(
+    tmp_path: Path, text: str, field: str, value: object
+) -> None:
+    assert getattr(load_from_file(tmp_path, text), field) == value
 
 
 def test_empty_config_file_gives_the_defaults(tmp_path: Path) -> None:

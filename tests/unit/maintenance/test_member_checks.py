@@ -237,3 +237,12 @@ async def test_peer_url_check_accepts_default_flags_and_a_removed_member(tmp_pat
         for members in {1: Member(ID=1, peerURLs=["http://elsewhere:1"])}, {}:
             membership = Membership(1, 1, members)
             assert not list(member_checks.check_peer_urls(member.config, member.peers, membership))
+
+
+async def test_peer_url_check_accepts_a_detected_address_that_has_changed(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        membership = Membership(1, 1, {1: Member(ID=1, peerURLs=["http://192.0.2.2:1"])})
+        moved = member.config._replace(initial_advertise_peer_urls=parse_urls("http://192.0.2.3:1"))
+        assert list(member_checks.check_peer_urls(moved, member.peers, membership))
+        detected = moved._replace(is_peer_url_detected=True)
+        assert not list(member_checks.check_peer_urls(detected, member.peers, membership))
