@@ -24,7 +24,7 @@ from rusd.storage.datadir import lock_directory, make_directory, sync_directory,
 from rusd.storage.format_version import EtcdDataError, has_rusd_data, set_format
 from rusd.storage.quarantine import IDENTITY_FILE, clear_corruption_mark, clear_divergence
 from rusd.storage.wal import read_intact_frames
-from rusd.storage.wal_dir import WAL_ID_FILE, is_foreign_wal, last_wal_directory
+from rusd.storage.wal_dir import last_wal_directory, owns_wal
 
 _RENAMED_SNAP_DIR: Final = "snap.etcd"
 
@@ -64,10 +64,11 @@ def _refuse_earlier_data(data: Path, wal: str) -> None:
             f"restore a snapshot, move all of {member} away, and run `rusd snapshot restore`. To "
             f"keep rusd's data, move {member / 'snap'} away"
         )
-    if is_foreign_wal(data, wal):
+    wal_dir = wal_directory(data, wal)
+    if not owns_wal(member, wal_dir):
         raise OSError(
-            f"{wal} has the WAL from before the restore; it was not modified. Move it and {member} "
-            "away, and restore again with --wal-dir"
+            f"{wal_dir} has the WAL from before the restore; it was not modified. Move it and "
+            f"{member} away, and restore again, with --wal-dir if the member has that flag"
         )
 
 
@@ -89,12 +90,9 @@ def _convert_locked(data: Path, wal: Path, log: Logger) -> None:
                 raise NonEmptyWalError("member/snap/db has writes that its WAL lacks")
             log.info("converting an etcd data directory", path=str(data), size=backup.size)
             make_directory(renamed_snap)
-            for path in (
-                *list_directory(wal, "*.log"),
-                *list_directory(wal, WAL_ID_FILE),
-                *list_directory(wal, IDENTITY_FILE),
-            ):
+            for path in (*list_directory(wal, "*.log"), *list_directory(wal, IDENTITY_FILE)):
                 path.unlink()  # left by a conversion that crashed or was undone
+                sync_directory(wal)  # before the WAL's ID changes
             clear_divergence(data)
             clear_corruption_mark(data)
             metadata = populate_member_dir(

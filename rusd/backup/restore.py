@@ -33,6 +33,7 @@ from rusd.storage.engine import Engine
 from rusd.storage.format_version import ensure_format
 from rusd.storage.restore_staging import StagedRestore, staged_restore
 from rusd.storage.wal import Wal, WalLimits
+from rusd.storage.wal_dir import pair_wal
 
 
 class RevisionBump(NamedTuple):
@@ -145,8 +146,9 @@ def populate_member_dir(
     finally:
         engine.close()
     datadir.set_current_database(directory)
+    wal_id = pair_wal(member, wal_dir, is_new=True)
     # The member extends the segment to its own size when it opens the WAL.
-    with closing(Wal(wal_dir, limits=WalLimits(segment_bytes=4096))) as wal:
+    with closing(Wal(wal_dir, limits=WalLimits(segment_bytes=4096), wal_id=wal_id)) as wal:
         initialize_wal(wal)
     return metadata
 

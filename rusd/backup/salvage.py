@@ -43,7 +43,7 @@ from rusd.storage.format_version import has_rusd_data
 from rusd.storage.manifest import STATE_COLUMN_FAMILY, LiveFile, live_files
 from rusd.storage.quarantine import read_corruption_mark
 from rusd.storage.salvage import SalvageReader, describe_file
-from rusd.storage.wal_dir import last_wal_directory
+from rusd.storage.wal_dir import last_wal_directory, reject_mixture
 
 _REPLACEMENT_LEASE_TTL_S: Final = 3600
 
@@ -84,8 +84,8 @@ def salvage(
         include_uncommitted: Also apply WAL entries that are not known to be committed.
 
     Raises:
-        OSError: A member uses `data`, it has no database of a supported format, or the snapshot
-            cannot be written.
+        OSError: A member uses `data`, it has no database of a supported format or has files of
+            another data directory, or the snapshot cannot be written.
     """
     database = current_database(data / "member")
     if not is_directory(database):
@@ -99,6 +99,8 @@ def salvage(
         )
     if target.resolve().is_relative_to(data.resolve()):
         raise OSError(f"{target} is inside {data}: write the snapshot to another directory")
+    wal_dir = last_wal_directory(data, wal)
+    reject_mixture(data, wal_dir)
     report = SalvageReport()
     with _locked(data), TemporaryDirectory(prefix=".salvage-", dir=target.parent) as temporary:
         if (reason := read_corruption_mark(data)) is not None:
@@ -109,7 +111,7 @@ def salvage(
                 salvaged = _SalvagedDatabase(database, files, engine.tables, report, advance)
             salvaged.repair()
             report.losses += replay_wal(
-                last_wal_directory(data, wal),
+                wal_dir,
                 engine.tables,
                 salvaged.keys.lost_values,
                 report.corruption,

@@ -17,7 +17,6 @@ from rusd.membership.probe import PeerUrls, sorted_peer_urls
 from rusd.mvcc.store.errors import CorruptBackendError
 from rusd.mvcc.store.metadata import read_store_metadata
 from rusd.node.error_reporter import is_corruption
-from rusd.node.errors import BootstrapError
 from rusd.node.recovery import BOOTSTRAP_SNAPSHOT
 from rusd.raft.history import History, Position, Relation, decode_epoch
 from rusd.raft.message import EntryKind
@@ -32,9 +31,9 @@ from rusd.storage.datadir import (
     wal_directory,
 )
 from rusd.storage.engine import has_database, open_state_table
-from rusd.storage.errors import IncompleteDatabaseError
-from rusd.storage.wal import is_unused, read_intact_frames
-from rusd.storage.wal_dir import is_foreign_wal
+from rusd.storage.errors import CorruptWalError, IncompleteDatabaseError
+from rusd.storage.wal import check_continuity, read_intact_frames
+from rusd.storage.wal_dir import reject_mixture
 
 
 class DataDirState(Enum):
@@ -169,11 +168,11 @@ def summarize_data(membership: Membership, position: Position, revision: int) ->
 def inspect_data_dir(config: Config, restart: RestartRequest, now: float) -> LocalState:
     """Determines the state of the data directory without changing it.
 
-    `now` is in Unix seconds. The caller holds the directory's lock. Raises OSError, and
-    BootstrapError if --wal-dir has the WAL of another database.
+    `now` is in Unix seconds. The caller holds the directory's lock. Raises OSError, in particular
+    for a mixture of two data directories.
     """
     data_dir = Path(config.data_dir)
-    _check_wal_dir(data_dir, config.wal_dir)
+    reject_mixture(data_dir, wal_directory(data_dir, config.wal_dir))
     disk = restart.data_state
     summary = restart.summary
     error = restart.error
@@ -190,22 +189,6 @@ def inspect_data_dir(config: Config, restart: RestartRequest, now: float) -> Loc
     return LocalState(disk, summary or _summarize_corrupt_data(config), error, blocking)
 
 
-def _check_wal_dir(data_dir: Path, wal: str) -> None:
-    if not wal or not has_database(current_database(data_dir / "member")):
-        return
-    inner = wal_directory(data_dir, "")
-    # A restore without --wal-dir writes a WAL of its own, which must be the one that is used.
-    is_restored_elsewhere = (
-        not is_unused(inner) and not _has_voted_or_logged(inner) and _has_voted_or_logged(Path(wal))
-    )
-    if is_restored_elsewhere or is_foreign_wal(data_dir, wal):
-        raise BootstrapError(
-            f"the WAL in {wal} belongs to another database than the one in {data_dir}; both were "
-            "left untouched. Check that the right volumes are mounted. To restore a snapshot, "
-            "move both directories away, and pass --wal-dir to the restore command"
-        )
-
-
 def _classify_data_dir(config: Config) -> tuple[DataDirState, DataSummary | None, str]:
     data_dir = Path(config.data_dir)
     log = wal_directory(data_dir, config.wal_dir)
@@ -213,7 +196,10 @@ def _classify_data_dir(config: Config) -> tuple[DataDirState, DataSummary | None
         return DataDirState.CORRUPT, None, reason
     try:
         tables = _read_database_summary(data_dir)
-    except CorruptBackendError as error:
+        # Before RocksDB opens the database for writing, which deletes another copy's files.
+        applied = None if tables is None or config.force_new_cluster else tables.position.index
+        check_continuity(log, applied)
+    except (CorruptBackendError, CorruptWalError) as error:
         return DataDirState.CORRUPT, None, str(error)
     except IncompleteDatabaseError:
         tables = None

@@ -124,7 +124,7 @@ class Environment:
     """
     random: Random = _RANDOM
     random_salt: Callable[[int], bytes] = os.urandom
-    """Returns the given number of unpredictable bytes, for the checksums of a WAL segment."""
+    """Returns the given number of unpredictable bytes, for the WAL's ID and checksums."""
     write: Callable[[int, bytes, int], None] = frequent_syscalls.write
     """Writes to a file, given its descriptor, the data and an offset."""
     write_synced: Callable[[int, bytes, int], None] = frequent_syscalls.write_synced

@@ -88,6 +88,7 @@ def recover(
         engine.flush()
     try:
         _check_wal_covers(wal, keyspace.consistent_index.log_index)
+        _check_same_history(wal, keyspace)
     except CorruptDataDirError as error:
         if not force_new_cluster:
             if not wal.last_index:  # created just now; the operator may restore the lost WAL
@@ -194,6 +195,28 @@ def _check_wal_covers(wal: Wal, applied: int) -> None:
             f"the keyspace has entries up to {applied}, the log ends at {wal.last_index}: "
             "the end of the log is missing"
         )
+
+
+def _check_same_history(wal: Wal, keyspace: Keyspace) -> None:
+    """Raises CorruptDataDirError if the WAL has other entries than those that the backend has
+    applied, as when the two come from copies of one member that have both run.
+    """
+    term, applied, _ = keyspace.consistent_index
+    last = _entry_at(wal, applied)
+    # Safety: later entries would be applied to a state that they have never followed.
+    if (last is not None and last.term != term) or any(
+        (first := _entry_at(wal, epoch.index)) is not None and first.data != epoch.encode()
+        for epoch in load_epochs(keyspace.backend.state)[-1:]
+    ):
+        raise CorruptDataDirError(
+            "the keyspace and the log come from different copies of this member's data: put back "
+            "the data directory and --wal-dir of the same copy"
+        )
+
+
+def _entry_at(wal: Wal, index: int) -> Entry | None:
+    entry = next(wal.entries(index - 1), None)
+    return entry if entry is not None and entry.index == index else None
 
 
 def _discard_wal(wal: Wal, keyspace: Keyspace, engine: Engine) -> None:

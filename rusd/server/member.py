@@ -58,7 +58,7 @@ from rusd.storage.engine import SMALL_DATABASE_BYTES
 from rusd.storage.format_version import ensure_format, set_format
 from rusd.storage.restore_staging import reject_interrupted_restore
 from rusd.storage.wal import Wal
-from rusd.storage.wal_dir import pair_wal_with_database, resolve_wal_directory
+from rusd.storage.wal_dir import pair_wal, resolve_wal_directory
 from rusd.wire.grpc import Status
 
 if TYPE_CHECKING:
@@ -305,6 +305,13 @@ def _open_storage(
     write_wal = environment.write if config.unsafe_no_fsync else environment.write_synced
     remover = environment.create_executor(1, "log-remover")
     wal_dir = resolve_wal_directory(data_dir, config.wal_dir)
+    wal_id = pair_wal(
+        data_dir / "member",
+        wal_dir,
+        environment.random_salt,
+        is_new=not plan.is_resuming,
+        replaces_lost_wal=plan.forces_new_cluster,
+    )
     wal = Wal(
         wal_dir,
         write_wal,
@@ -313,6 +320,7 @@ def _open_storage(
         environment.wal_limits,
         environment.now,
         environment.random_salt,
+        wal_id,
     )
     opened.callback(wal.close)
     if not config.force_new_cluster:
@@ -338,7 +346,6 @@ def _open_storage(
     )
     if plan.is_resuming:
         record_restart(data_dir, plan.resolution)
-    pair_wal_with_database(data_dir, config.wal_dir)
     check_role(config, recovered.applier.role)
     if config.force_new_cluster:
         replace_file(forced_marker, "")

@@ -6,6 +6,7 @@
     member/FORCED       --force-new-cluster has been applied
     member/RESOLUTION   a decision of `rusd conflict resolve` that is not replicated yet
     member/LOG          the path of --wal-dir (`wal_dir`)
+    member/<ID>.wal-id  names the WAL that belongs to this directory (`wal_dir`)
     member/wal/         the WAL, unless --wal-dir is set (`wal`, `wal_dir`)
     member/keyspace*/   RocksDB databases (`engine`)
     member/CURRENT      the name of the active database; without this file, it is `keyspace`

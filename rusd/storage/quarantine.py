@@ -23,7 +23,7 @@ from rusd.storage.datadir import (
     set_current_database,
     sync_directory,
 )
-from rusd.storage.wal_dir import WAL_ID_FILE, read_wal_id
+from rusd.storage.wal_dir import owns_wal
 
 IDENTITY_FILE: Final = "IDENTITY"
 """The name of the file that records the member's identity outside the database, in case the
@@ -109,18 +109,16 @@ def finish_interrupted_quarantine(data_dir: Path, wal: str) -> None:
     there. Raises OSError.
     """
     # Safety: a WAL that still has its database is in use.
-    if wal and not has_database_directory(data_dir / "member"):
-        wal_id = read_wal_id(Path(wal))
+    if not has_database_directory(data_dir / "member"):
         for quarantine_dir in _quarantine_dirs(data_dir):
             # Safety: another database's WAL must not be moved.
-            if wal_id and read_wal_id(quarantine_dir / "member") == wal_id:
+            if separate_wal_segments(wal) and owns_wal(quarantine_dir / "member", Path(wal)):
                 _move_separate_wal(Path(wal), quarantine_dir.name)
 
 
 def _move_separate_wal(wal: Path, name: str) -> None:
     make_directory(wal / name)
-    # The ID goes last, because it tells `finish_interrupted_quarantine` whose the other files are.
-    for pattern in ("*.log", IDENTITY_FILE, WAL_ID_FILE):
+    for pattern in ("*.log", IDENTITY_FILE):
         for path in list_directory(wal, pattern):
             path.rename(wal / name / path.name)
         sync_directory(wal / name)

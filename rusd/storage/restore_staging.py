@@ -24,6 +24,7 @@ from rusd.runtime.files import exists, is_directory, is_regular_file, list_direc
 from rusd.runtime.ownership import RESTORE_OWNER, transfer_tree
 from rusd.storage.datadir import lock_directory, make_directory, sync_directory, wal_directory
 from rusd.storage.wal import read_intact_frames
+from rusd.storage.wal_dir import owns_wal
 
 _STAGING_DIR: Final = "restore.part"
 _NO_DATA: Final = ("lost+found", _STAGING_DIR)
@@ -72,7 +73,7 @@ def staged_restore(data_dir: Path, wal: str) -> Iterator[StagedRestore]:
         if owner and new_data_dir:  # now, so that a repeated restore finds the same owner
             transfer_tree(new_data_dir, owner)
         # Safety: only the WAL of an interrupted restore may be deleted.
-        if exists(staging) and _is_new_wal(wal_dir):
+        if exists(staging) and _is_new_wal(wal_dir) and owns_wal(staging / "member", wal_dir):
             _remove_wal(wal_dir)
         _require_empty(wal_dir, "wal-dir", wal_dir)
         make_directory(staging)
@@ -133,9 +134,7 @@ def _require_empty(directory: Path, flag: str, wal_dir: Path) -> None:
 
 
 def _is_new_wal(wal_dir: Path) -> bool:
-    """Returns whether a directory has at most the WAL that a restore writes, without entries. A
-    member that starts on a WAL adds its ID file.
-    """
+    """Returns whether a directory has at most the WAL that a restore writes, without entries."""
     has_other_files = _entries_except(wal_dir, (*_UNRELATED_TO_MEMBER, *_NEW_WAL_FILES))
     return not has_other_files and not any(entries for entries, _ in read_intact_frames(wal_dir))
 
@@ -144,6 +143,7 @@ def _remove_wal(wal_dir: Path) -> None:
     for pattern in _NEW_WAL_FILES:
         for path in list_directory(wal_dir, pattern):
             path.unlink()
+            sync_directory(wal_dir)  # before the ID file goes, which shows whose it was
 
 
 def _remove_if_empty(directory: Path) -> None:

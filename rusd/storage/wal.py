@@ -1,6 +1,6 @@
 """The write-ahead log (WAL), which persists Raft entries and the hard state.
 
-The WAL is a sequence of segment files, `member/wal/<sequence>-<first index>-<salt>.log`. All
+The WAL is a sequence of segment files, `<sequence>-<first index>-<WAL ID>-<link>-<salt>.log`. All
 records between two calls of `Wal.sync` form one *frame*, which is written and then synced.
 Segments are preallocated, because fsync is slower on a file that grows. Integers are little-endian.
 
@@ -17,6 +17,9 @@ Segments are preallocated, because fsync is slower on a file that grows. Integer
 The salt is two random numbers of 8 hex digits: the initial values of the header's and the records'
 crc32. Clients must not learn the name of a segment that is still written to. A value then passes
 for a frame only by guessing 64 bits, and a copy of a frame is invalid anywhere else.
+
+The WAL ID says whose segment it is (`wal_dir`). The link says what it continues: the length of the
+previous segment and the crc32 of its last 4 KiB, as 8 hex digits each.
 
 Durability invariants (--unsafe-no-fsync voids them for a power loss or a kernel crash):
 
@@ -62,7 +65,11 @@ from rusd.storage.paced_delete import remove_in_steps
 PositionalWriter = Callable[[int, bytes, int], None]
 """Writes to a file. The arguments are the file descriptor, the data and the offset."""
 
-_SEGMENT_NAME: Final = re.compile(r"([0-9]{16})-([0-9]{20})-([0-9a-f]{8})([0-9a-f]{8})\.log")
+_SEGMENT_NAME: Final = re.compile(
+    r"([0-9]{16})-([0-9]{20})-([0-9a-f]{16})-([0-9a-f]{16})-([0-9a-f]{8})([0-9a-f]{8})\.log"
+)
+WAL_ID_BYTES: Final = 8
+_LINKED_BYTES: Final = 4 << 10
 _SALT_BYTES: Final = 8
 _NEXT_SEGMENT_NAME: Final = "next"
 """The temporary file name of a new WAL segment, until its first write is durable."""
@@ -136,6 +143,8 @@ class _Segment:
     path: Path
     first_index: int
     last_index: int
+    wal_id: str
+    link: str
     header_salt: int
     records_salt: int
 
@@ -183,6 +192,7 @@ class Wal:
         limits: WalLimits = WAL_LIMITS,
         now: Callable[[], float] = monotonic,
         random_salt: Callable[[int], bytes] = os.urandom,
+        wal_id: str = "00" * WAL_ID_BYTES,
     ) -> None:
         """Opens or creates the WAL, verifies all frames, and drops a torn tail.
 
@@ -195,6 +205,7 @@ class Wal:
             limits: The sizes of segments and reads.
             now: A monotonic clock in seconds, for `fsync_seconds`.
             random_salt: Returns the given number of unpredictable bytes.
+            wal_id: The ID of the WAL if it is created. An existing one keeps its own.
 
         Raises:
             CorruptWalError: A frame is corrupt or a segment is missing.
@@ -225,6 +236,7 @@ class Wal:
         self._segment_removal: Future[None] | None = None
         self._is_removal_urgent = False
         self._segments = _list_segments(directory)
+        self._wal_id = self._segments[-1].wal_id if self._segments else wal_id
         self._spans: list[_Span] = []
         """A sparse index of the synced entries, in ascending order."""
         self._fd = -1
@@ -523,7 +535,9 @@ class Wal:
         """Makes a preallocated file the current segment: syncs its first frame, then renames it."""
         sequence = self._segments[-1].sequence + 1 if self._segments else 1
         salt = self._random_salt(_SALT_BYTES).hex()
-        segment = _parse_segment(self.directory / f"{sequence:016d}-{first:020d}-{salt}.log")
+        link = _link_to(self._segments[-1].path, self._offset) if self._segments else "0" * 16
+        name = f"{sequence:016d}-{first:020d}-{self._wal_id}-{link}-{salt}.log"
+        segment = _parse_segment(self.directory / name)
         self._fd = descriptor
         self._offset = 0
         self._write_first_frame(segment, is_reset)
@@ -718,6 +732,50 @@ def read_intact_frames(directory: Path) -> Iterator[tuple[list[Entry], HardState
             yield entries, state
 
 
+def read_wal_ids(directory: Path) -> set[str]:
+    """Returns the WAL IDs in the names of a directory's segments. Raises OSError."""
+    return {_parse_segment(path).wal_id for path in list_directory(directory, "*.log")}
+
+
+def change_wal_id(directory: Path, wal_id: str) -> None:
+    """Durably renames a closed WAL's segments, if it has any. Raises OSError."""
+    for segment in _list_segments(directory):
+        name = segment.path.name.replace(f"-{segment.wal_id}-", f"-{wal_id}-", 1)
+        segment.path.rename(directory / name)
+        sync_directory(directory)
+
+
+def check_continuity(directory: Path, applied: int | None) -> None:
+    """Raises CorruptWalError unless each segment continues the previous one, and the first one
+    continues a database with the applied index `applied`, if that is given. Changes nothing.
+
+    Indexes cannot show the former: a segment may replace entries, and two copies of a member that
+    have both run use the same indexes. Raises OSError.
+    """
+    segments = _list_segments(directory)
+    advice = "if a copy was put over earlier data, move the result away, and copy it again"
+    if segments and applied is not None and segments[0].first_index > applied + 1:
+        reason = f"entries between the database and the log are missing ({advice})"
+        raise CorruptWalError(segments[0].path, 0, reason)
+    for previous, segment in pairwise(segments):
+        # Safety: its entries would be applied to a state that they have never followed.
+        if _link_to(previous.path, int(segment.link[:8], 16)) != segment.link:
+            reason = f"a segment does not continue the previous one ({advice})"
+            raise CorruptWalError(segment.path, 0, reason)
+
+
+def _link_to(path: Path, end: int) -> str:
+    """Returns the link to a segment whose frames end at the offset `end`, or "" if the file is
+    shorter or has another frame there.
+    """
+    with path.open("rb") as file:
+        size = os.fstat(file.fileno()).st_size
+        if size < end or any(_read_exactly(file, end, min(len(_MAGIC), size - end))):
+            return ""
+        start = max(0, end - _LINKED_BYTES)
+        return f"{end:08x}{zlib.crc32(_read_exactly(file, start, end - start)):08x}"
+
+
 def _list_segments(directory: Path) -> list[_Segment]:
     """Returns a directory's segments in order, without reading them. Raises OSError."""
     segments = [_parse_segment(path) for path in list_directory(directory, "*.log")]
@@ -739,7 +797,9 @@ def _parse_segment(path: Path) -> _Segment:
             "that wrote it, or move it away if rusd did not"
         )
     first = int(name[2])
-    return _Segment(int(name[1]), path, first, first - 1, int(name[3], 16), int(name[4], 16))
+    return _Segment(
+        int(name[1]), path, first, first - 1, name[3], name[4], int(name[5], 16), int(name[6], 16)
+    )
 
 
 def _encode_frame(segment: _Segment, offset: int, records: bytes) -> bytes:

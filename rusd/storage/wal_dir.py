@@ -1,19 +1,27 @@
-"""Locates a member's WAL, and checks that a separate WAL directory belongs to the database."""
+"""Locates a member's WAL, and checks that its files come from one data directory.
 
-import secrets
+Each WAL has a random ID. It is in the name of every segment, and of the empty file
+`member/<ID>.wal-id`. Copying one directory over another overwrites contents but keeps names, so a
+mixture has two IDs, as has a database with another one's --wal-dir.
+
+Invariant: the ID file is durable before a segment is created, and is replaced only while there is
+none. So no crash leaves two IDs. Copies of one member have the same ID: see `check_continuity`.
+"""
+
+import os
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
 from rusd.runtime.files import exists, list_directory
 from rusd.storage.datadir import replace_file, sync_directory, wal_directory
-from rusd.storage.wal import is_unused
+from rusd.storage.wal import WAL_ID_BYTES, change_wal_id, is_unused, read_wal_ids
 
 _WAL_PATH_FILE: Final = "member/LOG"
 """The file in the data directory that records --wal-dir as of the last start, if it was
 ever set.
 """
-WAL_ID_FILE: Final = "WAL-ID"
-"""The file that pairs a separate WAL directory with its database: both hold the same random ID."""
+_ID_SUFFIX: Final = ".wal-id"
 
 
 def last_wal_directory(data_dir: Path, wal: str) -> Path:
@@ -55,39 +63,57 @@ def resolve_wal_directory(data_dir: Path, wal: str) -> Path:
     return directory
 
 
-def is_foreign_wal(data_dir: Path, wal: str) -> bool:
-    """Returns whether the WAL in --wal-dir (`wal`) was written for another database than the one in
-    `data_dir`. Raises OSError.
-
-    Entries do not identify their database, so replaying them would silently mix two unrelated logs.
-    A WAL without an ID file cannot be checked, and is accepted: it was moved here without that
-    file, or a crash interrupted the pairing.
+def reject_mixture(data_dir: Path, wal_dir: Path) -> None:
+    """Raises OSError if `data_dir` and the WAL in `wal_dir` have files of more than one data
+    directory. Changes nothing.
     """
-    if not wal or not any(list_directory(Path(wal), "*.log")):
-        return False
-    return read_wal_id(Path(wal)) not in ("", read_wal_id(data_dir / "member"))
+    member_dir = data_dir / "member"
+    ids = read_paired_ids(member_dir) | read_wal_ids(wal_dir)
+    # Safety: one directory's entries would be applied to another's database.
+    if len(ids) > 1:
+        raise OSError(
+            f"{member_dir} and the WAL in {wal_dir} have files of different data directories (IDs "
+            f"{', '.join(sorted(ids))}); nothing was modified. If a copy or a restored snapshot "
+            "was put over earlier data, move both directories away, and copy or restore it again. "
+            "With --wal-dir, check that the right volumes are mounted, and pass that flag to a "
+            "restore too"
+        )
 
 
-def pair_wal_with_database(data_dir: Path, wal: str) -> None:
-    """Writes the same random ID to --wal-dir (`wal`) and to the data directory, so that a WAL of
-    another database can be detected.
+def pair_wal(
+    member_dir: Path,
+    wal_dir: Path,
+    random_bytes: Callable[[int], bytes] = os.urandom,
+    *,
+    is_new: bool,
+    replaces_lost_wal: bool = False,
+) -> str:
+    """Returns the ID with which to open the WAL, after durably recording it in `member_dir`.
 
-    Does nothing if the flag is not set or the IDs already match. Raises OSError.
+    `is_new` says that the database is being created, and `replaces_lost_wal` that it continues
+    even if there is no WAL. Call `reject_mixture` first. Raises OSError.
     """
-    if not wal or read_wal_id(data_dir / "member") == read_wal_id(Path(wal)) != "":
-        return
-    # A new WAL gets a new ID, so that the WAL it replaced is rejected if it reappears. The order of
-    # the steps ensures that a crash leaves no mismatch.
-    (Path(wal) / WAL_ID_FILE).unlink(missing_ok=True)
-    sync_directory(Path(wal))
-    text = f"{secrets.token_hex(16)}\n"
-    for directory in (data_dir / "member", Path(wal)):
-        replace_file(directory / WAL_ID_FILE, text)
+    paired = min(read_paired_ids(member_dir), default="")
+    found = min(read_wal_ids(wal_dir), default="")
+    # A new WAL gets a new ID, so that the one that it replaces is rejected if it reappears.
+    if paired and (found or not (is_new or replaces_lost_wal)):
+        return paired
+    wal_id = found if found and not is_new else random_bytes(WAL_ID_BYTES).hex()
+    if wal_id != found:
+        # Safety: an unused WAL may be that of a restored database whose disk is not mounted yet.
+        change_wal_id(wal_dir, wal_id)
+    for path in list_directory(member_dir, f"*{_ID_SUFFIX}"):
+        path.unlink()
+        sync_directory(member_dir)
+    replace_file(member_dir / f"{wal_id}{_ID_SUFFIX}", "")
+    return wal_id
 
 
-def read_wal_id(directory: Path) -> str:
-    """Returns the ID that pairs a WAL directory with a `member` directory, or ""."""
-    try:
-        return (directory / WAL_ID_FILE).read_text(encoding="ascii", errors="replace").strip()
-    except FileNotFoundError:
-        return ""
+def read_paired_ids(member_dir: Path) -> set[str]:
+    """Returns the WAL IDs that a `member` directory names: one, unless it is new or a mixture."""
+    return {path.stem for path in list_directory(member_dir, f"*{_ID_SUFFIX}")}
+
+
+def owns_wal(member_dir: Path, wal_dir: Path) -> bool:
+    """Returns whether all segments in `wal_dir`, if any, were written for `member_dir`."""
+    return read_wal_ids(wal_dir) <= read_paired_ids(member_dir)

@@ -54,7 +54,7 @@ def _recover(directory: Path) -> tuple[list[Entry], object]:
 
 
 def _segment_name(sequence: int, first_index: int) -> Path:
-    return Path(f"{sequence:016d}-{first_index:020d}-0123456789abcdef.log")
+    return Path(f"{sequence:016d}-{first_index:020d}-{0:016x}-{0:016x}-0123456789abcdef.log")
 
 
 def wal(data: bytes) -> None:

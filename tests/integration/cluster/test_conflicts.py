@@ -326,10 +326,7 @@ def test_emptied_quorum_is_advised_to_join_a_survivor_that_its_flags_omit(tmp_pa
         wait_one_cluster(cluster)
 
 
-@pytest.mark.parametrize("wal_has_id", [True, False])
-def test_restored_snapshot_is_not_combined_with_the_old_wal(
-    tmp_path: Path, wal_has_id: bool
-) -> None:
+def test_restored_snapshot_is_not_combined_with_the_old_wal(tmp_path: Path) -> None:
     wal = tmp_path / "wal"
     backup = tmp_path / "backup.db"
     with cluster_with_data(tmp_path, 1, [f"--wal-dir={wal}"]) as cluster:
@@ -338,13 +335,9 @@ def test_restored_snapshot_is_not_combined_with_the_old_wal(
         member.kill()
         shutil.rmtree(member.data_dir)
         assert rusd("snapshot", "restore", backup, "--data-dir", member.data_dir).returncode == 0
-        if not wal_has_id:  # as if it was moved without that file
-            (wal / "WAL-ID").unlink()
         result = rusd("--data-dir", member.data_dir, "--wal-dir", wal)
         assert result.returncode == 1
-        assert "belongs to another database" in result.stderr
-        if not wal_has_id:
-            return  # the remedy is the same
+        assert "different data directories" in result.stderr
         for path in (member.data_dir, wal):
             path.rename(path.with_suffix(".moved"))
         rusd("snapshot", "restore", backup, "--data-dir", member.data_dir, "--wal-dir", wal)

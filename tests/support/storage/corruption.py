@@ -41,3 +41,11 @@ def failing_reads(database: Path) -> Iterator[None]:
             restore.callback(os.dup2, original, descriptor, inheritable=False)
             os.dup2(unreadable.fileno(), descriptor, inheritable=False)
         yield
+
+
+def touch_segment(directory: Path, wal_id: str) -> Path:
+    """Creates an empty file with the name of a WAL's first segment."""
+    directory.mkdir(parents=True, exist_ok=True)
+    path = directory / f"{1:016}-{1:020}-{wal_id}-{0:016}-{0:016}.log"
+    path.touch()
+    return path

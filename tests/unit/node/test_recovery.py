@@ -226,6 +226,19 @@ def test_missing_wal_entries_are_reported_as_corruption(directory: MemberDirecto
     assert_corrupt("the end of the log is missing")
 
 
+def test_recovery_rejects_a_wal_with_another_term_at_the_applied_index(
+    directory: MemberDirectory,
+) -> None:
+    with directory.recovered(INITIAL_MEMBER):
+        pass
+    directory.append([put(2)])
+    with directory.recovered() as (applier, _):
+        apply(applier, (put(2),))
+    directory.append([put(2, term=3), put(3, term=3)])
+    with pytest.raises(CorruptDataDirError, match="different copies"), directory.recovered():
+        pass
+
+
 def test_force_new_cluster_promotes_learner_unless_it_has_no_data(
     directory: MemberDirectory,
 ) -> None:

@@ -20,6 +20,7 @@ from rusd.storage.quarantine import (
     separate_wal_segments,
     write_divergence,
 )
+from tests.support.storage.corruption import touch_segment
 from tests.support.storage.system_calls import record_syncs
 
 OLD_QUARANTINE_DIRS = (
@@ -58,27 +59,27 @@ def test_directory_of_an_interrupted_quarantine_blocks_nothing(tmp_path: Path) -
 
 @pytest.mark.parametrize(
     ("wal_id", "has_database", "is_moved"),
-    [("own", False, True), ("other", False, False), ("own", True, False)],
+    [("a" * 16, False, True), ("b" * 16, False, False), ("a" * 16, True, False)],
 )
 def test_separate_wal_follows_only_its_own_database_into_quarantine(
     tmp_path: Path, wal_id: str, has_database: bool, is_moved: bool
 ) -> None:
     """With `has_database`, an operator has copied the data back."""
     name = OLD_QUARANTINE_DIRS[0]
-    files = {f"data/{name}/member/WAL-ID": "own", "wal/WAL-ID": wal_id, "wal/1-1.log": ""}
+    files = {f"data/{name}/member/{'a' * 16}.wal-id": ""}
+    segment = touch_segment(tmp_path / "wal", wal_id)
     if has_database:
         files["data/member/keyspace/CURRENT"] = ""
     for path, text in files.items():
         (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / path).write_text(text)
     finish_interrupted_quarantine(tmp_path / "data", str(tmp_path / "wal"))
-    assert (tmp_path / "wal" / (name if is_moved else "") / "1-1.log").exists()
+    assert (tmp_path / "wal" / (name if is_moved else "") / segment.name).exists()
 
 
-def test_wal_without_an_id_is_not_quarantined(tmp_path: Path) -> None:
+def test_wal_does_not_follow_a_database_without_an_id(tmp_path: Path) -> None:
     (tmp_path / "data" / OLD_QUARANTINE_DIRS[0] / "member").mkdir(parents=True)
-    segment = tmp_path / "1-1.log"
-    segment.touch()
+    segment = touch_segment(tmp_path, "a" * 16)
     finish_interrupted_quarantine(tmp_path / "data", str(tmp_path))
     assert segment.exists()
 
@@ -88,10 +89,11 @@ def test_working_directory_is_not_taken_for_a_separate_wal(
 ) -> None:
     quarantined = tmp_path / OLD_QUARANTINE_DIRS[0] / "member"
     quarantined.mkdir(parents=True)
-    (quarantined / "WAL-ID").write_text("own")
+    (quarantined / f"{'a' * 16}.wal-id").touch()
+    segment = touch_segment(quarantined, "a" * 16)
     monkeypatch.chdir(quarantined)
     finish_interrupted_quarantine(tmp_path, "")
-    assert (quarantined / "WAL-ID").exists()
+    assert segment.exists()
 
 
 def test_quarantines_in_the_same_second_each_keep_their_own_wal(tmp_path: Path) -> None:
@@ -140,21 +142,19 @@ def test_corruption_blocks_another_quarantine_for_a_day(tmp_path: Path) -> None:
     assert blocking_quarantine_dir(tmp_path, 1_086_400) is None
 
 
-def test_quarantine_durably_moves_the_database_then_the_wal_then_its_id(
+def test_quarantine_durably_moves_the_database_then_the_wal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name in ("data/member", "wal/1-1.log", "wal/IDENTITY", "wal/WAL-ID"):
+    for name in ("data/member", "wal/1-1.log", "wal/IDENTITY"):
         (tmp_path / name).mkdir(parents=True)
     syncs = record_syncs(monkeypatch, tmp_path)
     name = move_to_quarantine(tmp_path / "data", str(tmp_path / "wal"), 0).name
-    assert [each.replace(name, "quarantine") for each in syncs[:9]] == [
+    assert [each.replace(name, "quarantine") for each in syncs[:7]] == [
         "data/quarantine: member",
         "data: quarantine",
-        "wal: 1-1.log IDENTITY WAL-ID quarantine",
+        "wal: 1-1.log IDENTITY quarantine",
         "wal/quarantine: 1-1.log",
-        "wal: IDENTITY WAL-ID quarantine",
+        "wal: IDENTITY quarantine",
         "wal/quarantine: 1-1.log IDENTITY",
-        "wal: WAL-ID quarantine",
-        "wal/quarantine: 1-1.log IDENTITY WAL-ID",
         "wal: quarantine",
     ]

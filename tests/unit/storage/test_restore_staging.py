@@ -11,7 +11,7 @@ import pytest
 from rusd.raft.message import Entry
 from rusd.runtime.ownership import RESTORE_OWNER
 from rusd.storage.restore_staging import RestoreError, is_unused_volume, staged_restore
-from rusd.storage.wal import Wal
+from rusd.storage.wal import Wal, change_wal_id
 from tests.support.backup.files import put_record, restore_snapshot, write_snapshot
 from tests.support.inprocess_member import running
 from tests.support.limits import SMALL_WAL
@@ -74,7 +74,7 @@ async def test_empty_directory_is_not_taken_for_a_killed_restore(tmp_path: Path)
         assert member.keyspace.key_count == 0
 
 
-@pytest.mark.parametrize("sign", ["entry", "ID file", "no killed restore"])
+@pytest.mark.parametrize("sign", ["entry", "other ID", "no killed restore"])
 def test_restore_never_deletes_the_wal_of_a_member(killed: Path, backup: Path, sign: str) -> None:
     data = killed / "data"
     wal = killed / "wal"
@@ -82,8 +82,8 @@ def test_restore_never_deletes_the_wal_of_a_member(killed: Path, backup: Path, s
         log = Wal(wal, limits=SMALL_WAL)
         log.append([Entry(1, 2, b"write")])
         log.close()
-    elif sign == "ID file":
-        (wal / "WAL-ID").touch()
+    elif sign == "other ID":
+        change_wal_id(wal, "f" * 16)
     else:
         shutil.rmtree(data)
     with pytest.raises(RestoreError, match=r"wal-dir .* not empty"):

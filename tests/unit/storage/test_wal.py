@@ -6,7 +6,7 @@ import random
 import shutil
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, nullcontext
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -27,6 +27,7 @@ from rusd.storage.wal import (
     TornTail,
     Wal,
     WalLimits,
+    check_continuity,
     is_unused,
     read_intact_frames,
     read_past_corruption,
@@ -39,6 +40,7 @@ SECTOR_BYTES = 512
 FIRST_FRAME_BYTES = 49
 ENTRY_FRAME_OVERHEAD_BYTES = 41
 SALT = "0123456789abcdef"
+NO_ID_OR_LINK = f"{0:016}-{0:016}"
 
 
 open_wal = partial(
@@ -302,7 +304,7 @@ def test_wal_survives_crash_during_segment_creation(tmp_path: Path, allocated: i
     entries = [Entry(1, 1, b"a"), Entry(1, 2, b"b")]
     log.append(entries, HardState(3, 4, 2))
     log.close()
-    (tmp_path / f"{2:016d}-{3:020d}-{SALT}.log").write_bytes(bytes(allocated))
+    (tmp_path / f"{2:016d}-{3:020d}-{NO_ID_OR_LINK}-{SALT}.log").write_bytes(bytes(allocated))
     log = open_wal(tmp_path)
     assert read_entries(log) == entries
     log.append([Entry(3, 3, b"c")])
@@ -634,7 +636,9 @@ def test_wal_format_is_stable(tmp_path: Path) -> None:
         log.write([Entry(2, 7, b"a"), Entry(2, 8, b"b", 1)], HardState(2, 9, 7))
         log.record_snapshot(10, 3)
     (path,) = segment_files(tmp_path)
-    assert path.name == "0000000000000002-00000000000000000007-0123456789abcdef.log"
+    assert path.name == (
+        "0000000000000002-00000000000000000007-0000000000000000-00000031dacbe774-0123456789abcdef.log"
+    )
     assert path.stat().st_mode & 0o777 == 0o600
     assert path.read_bytes() == bytes.fromhex(
         "52574c31 55a29f4c 36000000 00000000 0037294e"
@@ -661,7 +665,7 @@ def test_wal_reports_its_range_and_its_writes(tmp_path: Path) -> None:
             assert (log.first_index, log.last_index) == (1, entry.index)
         assert [read_entries(log, after) for after in range(3)] == [entries, entries[1:], []]
         assert (log.bytes_written, log.fsync_seconds.total) == (200, 0.5)
-    assert segment_files(tmp_path)[0].stem == f"{1:016}-{1:020}-{SALT}"
+    assert segment_files(tmp_path)[0].stem == f"{1:016}-{1:020}-{NO_ID_OR_LINK}-{SALT}"
 
 
 def test_segment_rolls_when_it_is_full_or_a_lower_index_is_written(tmp_path: Path) -> None:
@@ -817,7 +821,8 @@ def test_snapshot_record_in_a_new_segment_does_not_reset_the_wal(tmp_path: Path)
         log.record_snapshot(9, 2)
         for entry in entries:
             log.append([entry])
-    (tmp_path / f"{4:016}-{4:020}-{SALT}.log").touch()  # reopening writes its first frame
+    # Reopening writes its first frame.
+    (tmp_path / f"{4:016}-{4:020}-{NO_ID_OR_LINK}-{SALT}.log").touch()
     for _ in range(2):
         with closing(open_wal(tmp_path)) as log:
             assert (read_entries(log), log.snapshot) == (entries, SnapshotRecord(9, 2))
@@ -907,7 +912,7 @@ def test_wal_is_unused_until_its_first_write(tmp_path: Path) -> None:
     assert is_unused(tmp_path)
     with closing(open_wal(tmp_path)) as log:
         assert is_unused(tmp_path)
-        (second := tmp_path / f"{2:016}-{1:020}-{SALT}.log").touch()
+        (second := tmp_path / f"{2:016}-{1:020}-{NO_ID_OR_LINK}-{SALT}.log").touch()
         assert not is_unused(tmp_path)
         second.unlink()
         log.append([], HardState(1))
@@ -971,6 +976,38 @@ def test_salvage_takes_no_cut_frame_of_an_earlier_segment_for_a_torn_tail(
     os.truncate(segment_files(tmp_path)[0], FIRST_FRAME_BYTES + kept_bytes)
     found = read_past_corruption(tmp_path, 1)
     assert (list(found.entries), len(found.errors)) == ([2], 1)
+
+
+@pytest.mark.parametrize(
+    ("change", "continues"),
+    [("none", True), ("preallocated", True), ("cut", False), ("longer", False), ("other", False)],
+)
+def test_segment_continues_only_the_frames_that_preceded_it(
+    tmp_path: Path, change: str, continues: bool
+) -> None:
+    """A crash can undo the truncation of a closed segment, which is not synced."""
+    write_wal([entry_of_size(1, 3000)], [entry_of_size(2, 3000)], directory=tmp_path)
+    first = segment_files(tmp_path)[0]
+    data = first.read_bytes()
+    changed = {
+        "none": data,
+        "preallocated": data + bytes(1000),
+        "cut": data[:FIRST_FRAME_BYTES],
+        "longer": data + data,
+        "other": data[:-1] + bytes([data[-1] ^ 1]),
+    }
+    first.write_bytes(changed[change])
+    with nullcontext() if continues else pytest.raises(CorruptWalError, match="does not continue"):
+        check_continuity(tmp_path, 0)
+
+
+def test_wal_continues_only_a_database_that_reaches_its_first_segment(tmp_path: Path) -> None:
+    with closing(open_wal(tmp_path)) as log:
+        log.reset(6, 2)
+    for applied in (None, 6):
+        check_continuity(tmp_path, applied)
+    with pytest.raises(CorruptWalError, match="between the database and the log"):
+        check_continuity(tmp_path, 5)
 
 
 def test_drop_before_deletes_a_segment_without_entries(tmp_path: Path) -> None:

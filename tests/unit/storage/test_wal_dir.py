@@ -1,20 +1,21 @@
 """Tests of how a member finds its WAL, and tells it from the WAL of another database."""
 
-from contextlib import closing
+from contextlib import closing, nullcontext
 from pathlib import Path
 
 import pytest
 
 from rusd.raft.message import Entry
-from rusd.storage.wal import Wal
+from rusd.storage.wal import Wal, read_wal_ids
 from rusd.storage.wal_dir import (
-    is_foreign_wal,
     last_wal_directory,
-    pair_wal_with_database,
-    read_wal_id,
+    pair_wal,
+    read_paired_ids,
+    reject_mixture,
     resolve_wal_directory,
 )
 from tests.support.limits import SMALL_WAL
+from tests.support.storage.corruption import touch_segment
 from tests.support.storage.system_calls import record_syncs
 
 
@@ -58,45 +59,63 @@ def test_wal_directory_changes_only_together_with_its_files(tmp_path: Path) -> N
     assert record.read_text() == ""
 
 
+def create_ids(data_dir: Path, paired: str, segments: str) -> None:
+    """Each character stands for an ID."""
+    for name in ("member", "wal"):
+        (data_dir / name).mkdir()
+    for each in paired:
+        (data_dir / "member" / f"{each * 16}.wal-id").touch()
+    for each in segments:
+        touch_segment(data_dir / "wal", each * 16)
+
+
+@pytest.mark.parametrize("paired", ["", "a", "b", "ab"])
+@pytest.mark.parametrize("segments", ["", "a", "ab"])
+def test_only_two_ids_make_a_mixture(tmp_path: Path, paired: str, segments: str) -> None:
+    create_ids(tmp_path, paired, segments)
+    is_mixture = len({*paired, *segments}) > 1
+    with pytest.raises(OSError, match="different data") if is_mixture else nullcontext():
+        reject_mixture(tmp_path, tmp_path / "wal")
+
+
 @pytest.mark.parametrize(
-    ("wal", "wal_id", "has_segment", "is_foreign"),
+    ("paired", "segments", "start", "expected"),
     [
-        (".", "other", True, True),
-        (".", "own\n", True, False),
-        (".", "", True, False),
-        (".", "other", False, False),
-        ("", "other", True, False),
+        ("", "", "new", "f"),
+        ("", "a", "new", "f"),
+        ("a", "", "new", "f"),
+        ("a", "a", "new", "a"),
+        ("a", "a", "resumed", "a"),
+        ("a", "", "resumed", "a"),  # the WAL's disk may be mounted later
+        ("", "a", "resumed", "a"),  # a copy has skipped the empty file
+        ("a", "a", "forced", "a"),
+        ("a", "", "forced", "f"),
     ],
 )
-def test_wal_is_foreign_only_with_segments_and_another_id(
-    tmp_path: Path, wal: str, wal_id: str, has_segment: bool, is_foreign: bool
+def test_only_a_new_wal_gets_a_new_id(
+    tmp_path: Path, paired: str, segments: str, start: str, expected: str
 ) -> None:
-    (tmp_path / "member").mkdir()
-    (tmp_path / "member" / "WAL-ID").write_text("own")
-    if wal_id:
-        Path("WAL-ID").write_text(wal_id)
-    if has_segment:
-        Path("1-1.log").touch()
-    assert is_foreign_wal(tmp_path, wal) is is_foreign
+    create_ids(tmp_path, paired, segments)
+    wal_id = pair_wal(
+        tmp_path / "member",
+        tmp_path / "wal",
+        lambda size: b"\xff" * size,
+        is_new=start == "new",
+        replaces_lost_wal=start == "forced",
+    )
+    assert read_paired_ids(tmp_path / "member") == {wal_id} == {expected * 16}
+    assert read_wal_ids(tmp_path / "wal") == ({wal_id} if segments else set())
 
 
-@pytest.mark.parametrize("old_id", ["", "other"])
-def test_pairing_writes_one_id_and_never_leaves_a_mismatch(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, old_id: str
+@pytest.mark.parametrize(("paired", "segments"), [("a", ""), ("", "a")])
+def test_old_id_is_durably_gone_before_the_new_one_is_recorded(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, paired: str, segments: str
 ) -> None:
-    wal = tmp_path / "wal"
-    wal.mkdir()
-    (tmp_path / "member").mkdir()
-    if old_id:
-        (wal / "WAL-ID").write_text(old_id)
+    create_ids(tmp_path, paired, segments)
     syncs = record_syncs(monkeypatch, tmp_path)
-    for flag in ("", str(wal), str(wal)):
-        pair_wal_with_database(tmp_path, flag)
-    assert read_wal_id(wal) == read_wal_id(tmp_path / "member") != old_id
+    wal_id = pair_wal(tmp_path / "member", tmp_path / "wal", is_new=True)
     assert syncs == [
-        "wal:",
-        "member/WAL-ID.next (33)",
-        "member: WAL-ID",
-        "wal/WAL-ID.next (33)",
-        "wal: WAL-ID",
+        "member:" if paired else f"wal: {next((tmp_path / 'wal').iterdir()).name}",
+        f"member/{wal_id}.wal-id.next (0)",
+        f"member: {wal_id}.wal-id",
     ]

@@ -28,7 +28,7 @@ SECTOR_BYTES = 512
 VALUE_OFFSET = 41
 """Where the first entry's data starts in a frame."""
 HARD_STATE_RECORD = b"\2\x18\0\0\0" + b"\7" * 24
-SEGMENT = _parse_segment(Path(f"{1:016}-{1:020}-{0:016}.log"))
+SEGMENT = _parse_segment(Path(f"{1:016}-{1:020}-{0:016}-{0:016}-{0:016}.log"))
 
 open_wal = partial(Wal, write_frame=frequent_syscalls.write, limits=WalLimits(segment_bytes=16384))
 
@@ -184,7 +184,7 @@ def test_salvage_survives_the_loss_of_the_first_sector(tmp_path: Path, fill: byt
 
 
 @pytest.mark.parametrize(
-    ("suffix", "message"), [("", "format is unsupported"), ("-" + "f" * 16, "different WALs")]
+    ("suffix", "message"), [("", "format is unsupported"), (("-" + "f" * 16) * 3, "different WALs")]
 )
 def test_segments_of_two_wals_are_rejected_and_kept(
     tmp_path: Path, suffix: str, message: str
