@@ -113,6 +113,10 @@ STALE_TOKEN_ERRORS: Final = (
     "etcdserver: revision of auth store is old",
     USER_EMPTY,
     "etcdserver: the login has ended, log in again",
+    # The Maintenance service of etcd 3.5 does not translate its errors.
+    "auth: invalid auth token",
+    "auth: revision in header is old",
+    "auth: user name is empty",
 )
 """Server error messages after which the client should authenticate again. Retrying is safe, because
 the server checks the auth token before it applies a write.
@@ -185,7 +189,7 @@ def final_error(status: ClientError, *, is_write: bool) -> ClientError:
     elif details == LEASE_NOT_FOUND:
         kind = LeaseNotFoundError
     elif code in ("PERMISSION_DENIED", "UNAUTHENTICATED") or details.endswith(
-        (*STALE_TOKEN_ERRORS, PERMISSION_DENIED, AUTH_FAILED)
+        (*STALE_TOKEN_ERRORS, PERMISSION_DENIED, "auth: permission denied", AUTH_FAILED)
     ):
         kind = AuthError
     elif (

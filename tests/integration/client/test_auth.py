@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from rusd.client import AuthError, Client, Permission, UnavailableError
+from tests.conftest import StartMember
 from tests.integration.client.conftest import FAST_FLAGS, LONG_TTL, WAIT_S, ClientFactory
 from tests.integration.client.test_watch import wait_for_values
 from tests.support.certificates import Certificates
@@ -106,6 +107,39 @@ def test_token_is_used_as_given(
     )
     with pytest.raises(AuthError):
         connect(secure_member.client_url, token="invalid", **_tls_options(secure_member)).get("k")
+
+
+def test_watch_fails_when_its_given_token_is_invalidated(
+    connect: ClientFactory, secure_member: Member, root: Client, user: Client, namespace: str
+) -> None:
+    token = user.auth.authenticate(namespace, "password")
+    db = connect(secure_member.client_url, token=token, **_tls_options(secure_member))
+    assert db.watch("own/k").poll(0) == []
+    root.auth.change_password(namespace, "another")
+    with pytest.raises(AuthError):
+        db.watch("own/k")
+
+
+def test_maintenance_calls_of_etcd_3_5_authenticate_again(
+    etcd_command: tuple[str, ...], start_member: StartMember
+) -> None:
+    """That service has its own texts for auth errors."""
+    member = start_member(etcd_command, *FAST_FLAGS)
+    with Client(member.endpoint, timeout=WAIT_S) as anonymous:
+        for name in ("root", "ann"):
+            anonymous.auth.add_user(name, "secret")
+        anonymous.auth.grant_role("root", "root")
+        with (
+            Client(member.endpoint, user="root", password="secret", timeout=WAIT_S) as db,
+            Client(member.endpoint, user="ann", password="secret", timeout=WAIT_S) as ann,
+        ):
+            db.get("k")  # needs no token yet
+            anonymous.auth.enable()
+            assert db.maintenance.hash_kv()
+            db.auth.change_password("root", "secret")  # invalidates the token
+            assert list(db.maintenance.snapshot())
+            with pytest.raises(AuthError, match="permission denied"):
+                ann.maintenance.defragment(member.endpoint)
 
 
 def test_password_is_ignored_while_auth_is_disabled(connect: ClientFactory, member: Member) -> None:
