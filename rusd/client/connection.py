@@ -1,7 +1,7 @@
 """Blocking calls to exactly one server, without failover, retries or login."""
 
-from rusd.client.dialing import channel_arguments
-from rusd.client.errors import StatusError, is_transient
+from rusd.client.dialing import channel_arguments, diagnose_key_types
+from rusd.client.errors import StatusError, is_handshake_failure, is_transient
 from rusd.client.methods import PROBE_METHOD
 from rusd.client.options import Options
 from rusd.client.runtime import Metadata, ThreadRuntime, run
@@ -21,7 +21,10 @@ class SingleConnection:
         except StatusError as status:
             if is_transient(status):
                 self.close()
-                raise ConnectionError(status.details) from None
+                reason = ""
+                if is_handshake_failure(status):
+                    reason = diagnose_key_types(options.endpoints[0], options, *addresses)
+                raise ConnectionError(reason or status.details) from None
 
     def call(self, path: str, message: bytes, timeout: float, metadata: Metadata = ()) -> bytes:
         """Makes a unary call with serialized messages. Raises StatusError."""

@@ -14,6 +14,13 @@ from rusd.client.options import FilePath, Options
 from rusd.client.runtime import ChannelOptions
 
 _MAX_PORT: Final = 65535
+_SERVER_KEY_TYPES: Final = ("RSA", "ECDSA P-256", "ECDSA P-384")
+"""The signature algorithms that grpcio offers to a server. It has no setting for them."""
+_LOCAL_KEY_TYPES: Final = (*_SERVER_KEY_TYPES, "ECDSA P-521", "Ed25519")
+"""What grpcio accepts in a client's certificate, or in that of a CA."""
+_KEY_TYPE_ERROR: Final = (
+    "{} has a key of type {}, which grpcio cannot use: issue it with an RSA, P-256 or P-384 key"
+)
 
 
 class ChannelArguments(NamedTuple):
@@ -93,6 +100,47 @@ def channel_arguments(endpoint: str, options: Options, *addresses: str) -> Chann
         ca_bundle = _system_ca_bundle()
     credentials = grpc.ssl_channel_credentials(ca_bundle, key, certificate)
     return ChannelArguments(target, credentials, settings)
+
+
+def diagnose_key_types(endpoint: str, options: Options, *addresses: str) -> str:
+    """Returns which certificate has a type of key that grpcio cannot use, or "" if it finds none.
+
+    gRPC reports only a failed handshake. This connects as `channel_arguments` does, and blocks.
+    """
+    target, secure = options.address(endpoint)
+    if not secure:
+        return ""
+    with suppress(OSError, ValueError):  # the caller reports its own failure instead
+        for path in [each for each in (options.cert, options.cacert) if each]:
+            found = _key_types(_read_pem(path))
+            # A client's own certificate comes first in its file, but any CA may be the issuer.
+            if set(found[:1] if path == options.cert else found).isdisjoint(_LOCAL_KEY_TYPES):
+                return _KEY_TYPE_ERROR.format(f"the certificate {path}", found[0])
+        certificate, _ = _fetch_server_certificate(addresses or (target,), target, options)
+        if (key_type := _key_types(certificate)[0]) not in _SERVER_KEY_TYPES:
+            return _KEY_TYPE_ERROR.format("the member's certificate", key_type)
+    return ""
+
+
+def _key_types(pem: bytes) -> list[str]:
+    """Returns the type of the key of each certificate. Raises ValueError if there is none."""
+    from cryptography import x509
+    from cryptography.exceptions import UnsupportedAlgorithm
+    from cryptography.hazmat.primitives.asymmetric import ec
+
+    def key_type(certificate: x509.Certificate) -> str:
+        algorithm = certificate.public_key_algorithm_oid
+        if algorithm == x509.PublicKeyAlgorithmOID.RSASSA_PSS:
+            return "RSA-PSS"
+        try:
+            key = certificate.public_key()
+        except UnsupportedAlgorithm:
+            return algorithm.dotted_string
+        if isinstance(key, ec.EllipticCurvePublicKey):
+            return "ECDSA " + re.sub(r"secp(\d+)r1", r"P-\1", key.curve.name)
+        return type(key).__name__.removesuffix("PublicKey")
+
+    return list(map(key_type, x509.load_pem_x509_certificates(pem)))
 
 
 def _short_wildcard(addresses: Sequence[str], authority: str, options: Options) -> str:

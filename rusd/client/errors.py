@@ -174,6 +174,11 @@ def is_transient(status: ClientError) -> bool:
     return status.code in ("UNAVAILABLE", "CANCELLED", "DEADLINE_EXCEEDED")
 
 
+def is_handshake_failure(error: BaseException) -> bool:
+    """Returns whether gRPC could not set up TLS, for which it has no code."""
+    return isinstance(error, StatusError) and "handshake" in error.details.lower()
+
+
 def final_error(status: ClientError, *, is_write: bool) -> ClientError:
     """Converts a gRPC error status to the exception that the caller sees once retries have stopped.
 

@@ -16,8 +16,8 @@ from typing import Final
 
 from rusd.client import errors
 from rusd.client.clock import monotonic
-from rusd.client.dialing import channel_arguments, resolve
-from rusd.client.errors import StatusError, is_transient
+from rusd.client.dialing import channel_arguments, diagnose_key_types, resolve
+from rusd.client.errors import StatusError, TaskAbortedError, is_transient
 from rusd.client.methods import PROBE_METHOD
 from rusd.client.options import Options
 from rusd.client.runtime import ClientChannel, Condition, Metadata, Runtime, is_detached
@@ -343,7 +343,11 @@ class ConnectionPool:
             elif self._needs_replacement():
                 return NO_RESPONSE
         except StatusError as status:
-            return status.details or status.code
+            reason = ""
+            if errors.is_handshake_failure(status):
+                diagnose = partial(diagnose_key_types, endpoint, self._options, address)
+                reason = await self._runtime.run_blocking(diagnose)
+            return reason or status.details or status.code
         finally:
             self.release(connection)
         return ""

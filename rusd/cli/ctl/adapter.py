@@ -13,6 +13,7 @@ import click
 from rusd.cli.ctl.connectivity import probe_endpoint
 from rusd.cli.ctl.errors import CtlRequestError
 from rusd.cli.ctl.global_flags import GlobalFlags
+from rusd.client.dialing import diagnose_key_types
 from rusd.client.errors import NO_LEADER, ClientError
 from rusd.client.methods import Method, Request, Response
 from rusd.client.options import Options
@@ -130,7 +131,9 @@ class CtlClient:
         """Dials an endpoint to find out why it is unreachable, which gRPC does not report
         clearly.
         """
-        return probe_endpoint(*self.transport.options.address(endpoint), self.settings)
+        options = self.transport.options
+        reason = probe_endpoint(*options.address(endpoint), self.settings)
+        return reason or diagnose_key_types(endpoint, options)
 
     def _diagnose_all_endpoints(self) -> str:
         """Returns a one-line description of the endpoints that have no leader or are unreachable,

@@ -136,12 +136,7 @@ class RemoteMember:
         """Opens a channel. `max_response_bytes` is 0 for no limit. Raises OSError if the lookup
         fails, or if a TLS file is unreadable.
         """
-        options = Options(
-            cacert=config.standby_cacert,
-            cert=config.standby_cert,
-            key=config.standby_key,
-            max_response_bytes=max_response_bytes,
-        )
+        options = _tls_options(config)._replace(max_response_bytes=max_response_bytes)
         return cls(endpoint, config, environment, await environment.open_channel(endpoint, options))
 
     def close(self) -> None:
@@ -440,7 +435,7 @@ class RemoteCluster:
             except HistoryConflictError as error:
                 conflict = error
             except EXPECTED_ERRORS as error:
-                failures.append(f"{endpoint}: {explain(error)}")
+                failures.append(f"{endpoint}: {await self._diagnose(endpoint, error)}")
                 if _is_credential_error(error):
                     error_type = CredentialsRejectedError
                 elif error_type is StandbyError and _is_election_error(error):
@@ -452,6 +447,20 @@ class RemoteCluster:
         if conflict or error_type is CredentialsRejectedError:
             self._login_breaker.trip(failure)
         raise failure
+
+    async def _diagnose(self, endpoint: str, error: BaseException) -> str:
+        if not errors.is_handshake_failure(error):
+            return explain(error)
+        from rusd.client.dialing import diagnose_key_types  # it imports grpcio
+
+        thread = self._environment.create_executor(1, "dial")
+        reason = thread.submit(diagnose_key_types, endpoint, _tls_options(self._config))
+        thread.shutdown(wait=False)
+        return await asyncio.wrap_future(reason) or explain(error)
+
+
+def _tls_options(config: Config) -> Options:
+    return Options(cacert=config.standby_cacert, cert=config.standby_cert, key=config.standby_key)
 
 
 async def call_each(
