@@ -13,6 +13,7 @@ from rusd.client.codec import Codec
 from rusd.client.errors import ClientError, UnavailableError
 from rusd.client.methods import Method, Request, Response
 from rusd.client.operations import Data
+from rusd.client.options import check_scheme
 from rusd.client.results import (
     Alarm,
     AlarmType,
@@ -228,6 +229,7 @@ class AsyncMaintenance(_AdminApi):
         if endpoint is None:
             yield self._transport
             return
+        check_scheme(endpoint)
         transport = self._transport.for_endpoint(endpoint)
         try:
             yield transport

@@ -76,8 +76,9 @@ class Options(NamedTuple):
     def address(self, endpoint: str) -> tuple[str, bool]:
         """Returns gRPC's target for an endpoint, and whether it uses TLS."""
         scheme, _, target = endpoint.rpartition("://")
-        if scheme in ("unix", "unixs") and "/" in target:
-            target = f"unix:{target}"
+        if match := re.fullmatch("(unixs?):(?://)?(.*)", endpoint):  # a path, even `host:port`
+            scheme = match[1]
+            target = f"unix:{match[2]}"
         else:
             target = target.partition("/")[0]
             if ":" not in target.rpartition("]")[2]:
@@ -154,6 +155,14 @@ def _from_environment() -> dict[str, Any]:
     return values
 
 
+def check_scheme(endpoint: str) -> None:
+    """Raises ValueError for an unknown scheme. A misspelled "https" must not send a password in the
+    clear.
+    """
+    if endpoint.rpartition("://")[0] not in ("", "http", "https", "unix", "unixs"):
+        raise ValueError(f"{endpoint}: the scheme must be http, https, unix or unixs")
+
+
 def resolve_options(endpoints: str | Sequence[str] | None, given: ClientOptions) -> Options:
     """Builds and validates a client's settings from its constructor arguments and ETCDCTL_*
     variables. Raises ValueError, TypeError and OSError.
@@ -175,9 +184,7 @@ def resolve_options(endpoints: str | Sequence[str] | None, given: ClientOptions)
     if not options.endpoints:
         raise ValueError("at least one endpoint is required")
     for endpoint in options.endpoints:
-        # A misspelled "https" must not send a password in the clear.
-        if endpoint.rpartition("://")[0] not in ("", "http", "https", "unix", "unixs"):
-            raise ValueError(f"{endpoint}: the scheme must be http, https, unix or unixs")
+        check_scheme(endpoint)
     if bool(options.user) != bool(options.password):
         raise ValueError("user and password must be given together")
     if not (options.token.isascii() and options.token.isprintable()):

@@ -82,6 +82,11 @@ def test_invalid_options_are_rejected(arguments: dict[str, Any], message: str) -
         Client(**arguments)
 
 
+def test_endpoint_of_a_maintenance_call_with_a_misspelled_scheme_is_rejected() -> None:
+    with Client("a:1", timeout=0.01) as db, pytest.raises(ValueError, match="scheme"):
+        db.maintenance.status("htps://a:1")
+
+
 def test_ambiguous_requests_are_rejected_before_they_are_sent() -> None:
     nothing: Any = None
     with Client("127.0.0.1:1", namespace="n/") as db:

@@ -3,8 +3,11 @@
 import gc
 import socket
 import subprocess
+import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -13,10 +16,16 @@ import pytest
 
 from rusd.client import Client, UnavailableError, attempts, transport
 from rusd.client.options import Options
-from tests.integration.client.conftest import LONG_TTL, WAIT_S, ClientFactory, ManualSessionClock
+from tests.integration.client.conftest import (
+    FAST_FLAGS,
+    LONG_TTL,
+    WAIT_S,
+    ClientFactory,
+    ManualSessionClock,
+)
 from tests.integration.client.test_failover import SHORT_TIMEOUTS
 from tests.integration.client.test_watch import wait_for_values
-from tests.support.members import free_ports, wait_for
+from tests.support.members import Member, free_ports, wait_for
 from tests.support.proxy import FaultProxy
 
 Proxies = tuple[FaultProxy, FaultProxy]
@@ -198,6 +207,20 @@ def test_client_tries_ipv4_before_ipv6_has_timed_out(
 )
 def test_default_port_is_2379(endpoint: str, target: str) -> None:
     assert Options().address(endpoint)[0] == target
+
+
+def test_unix_socket_is_found_with_each_of_etcds_notations(
+    command: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    name = "localhost:1"  # as in etcd's own tests
+    member = Member(command, tmp_path, FAST_FLAGS)
+    member.flags = (*FAST_FLAGS, f"--listen-client-urls={member.client_url},unix://{name}")
+    monkeypatch.chdir(member.directory)
+    absolute = f"/proc/self/cwd/{name}" if sys.platform == "linux" else name  # within 108 bytes
+    with closing(member.start()):
+        for path, prefix in product((name, f"./{name}", absolute), ("unix:", "unix://")):
+            with Client(prefix + path, timeout=WAIT_S) as db:
+                assert db.get("k") is None
 
 
 @pytest.fixture
