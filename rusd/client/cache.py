@@ -259,7 +259,7 @@ class AsyncObserver(AsyncIterator[T]):
     async def _wait_for_change(self) -> list[T]:
         follower = self._follower
         follower.transport.check_process()
-        if not follower.revision:
+        if not follower.revision and not self._is_closed:
             await follower.load(None)
         with suppress(ClientClosedError):
             while not self._is_closed:

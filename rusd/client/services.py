@@ -124,7 +124,9 @@ def _parse_instances(items: Iterable[KeyValue]) -> tuple[Instance, ...]:
     for item in sorted(items, key=lambda item: item.key):
         try:
             fields = json.loads(item.value)
+            if not isinstance(fields["Addr"], str):
+                raise TypeError("the address is not a string")
             instances.append(Instance(fields["Addr"], fields.get("Metadata")))
-        except (ValueError, KeyError, TypeError):
+        except (ValueError, KeyError, TypeError, RecursionError):
             log.warning("skipping %r: its value is not a service registration", item.key)
     return tuple(instances)

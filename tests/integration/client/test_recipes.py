@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
-from typing import IO
+from typing import IO, Any
 from unittest.mock import patch
 
 import pytest
@@ -377,6 +377,19 @@ def test_instance_is_discovered_and_registered_again_after_losing_its_lease(db: 
         wait_for(lambda: service.instances() == (instance,), WAIT_S, "the new registration")
         wait_for(lambda: registration.is_registered, WAIT_S, "the new session")
     wait_for(lambda: service.instances() == (), WAIT_S, "the removal")
+
+
+@pytest.mark.parametrize("value", ["[]", "{}", '{"Addr": 5}', "[" * 100_000], ids=len)
+def test_invalid_registration_does_not_hide_the_others(db: Client, value: str) -> None:
+    db.put("web/a", value)
+    db.put("web/b", '{"Addr": "b"}')
+    assert db.service("web").instances() == (Instance("b"),)
+
+
+def test_closed_observer_sends_no_request(connect: ClientFactory) -> None:
+    observer: Any = connect("127.0.0.1:1", timeout=0.01).election("e").observe()
+    (getattr(observer, "close", None) or observer.aclose)()
+    assert list(observer) == []
 
 
 def test_cache_is_a_mapping(db: Client) -> None:

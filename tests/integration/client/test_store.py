@@ -24,6 +24,9 @@ from rusd.client import (
     RejectedError,
     Txn,
     TxnResult,
+    UnavailableError,
+    clock,
+    store,
 )
 from rusd.client.transport import Transport
 from tests.integration.client.conftest import LONG_TTL, WAIT_S, ClientFactory
@@ -157,6 +160,23 @@ def test_granted_lease_is_accepted_in_place_of_its_id(db: Client) -> None:
     assert (info.id, info.keys) == (lease.id, (b"a", b"b"))
     db.revoke_lease(lease)
     assert not db.get_prefix("")
+
+
+def test_update_gives_up_unapplied_if_conflicts_last_until_its_deadline(
+    db: Client, member: Member, namespace: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with Client(member.endpoint, namespace=namespace, timeout=WAIT_S) as other:
+
+        def conflict(_: object) -> str:
+            other.put("k", "other")
+            times.append(times[-1] + WAIT_S / 2)
+            return "own"
+
+        times = [clock.monotonic()]
+        monkeypatch.setattr(store, "monotonic", lambda: times[-1])
+        with pytest.raises(UnavailableError, match="conflicts"):
+            db.update("k", conflict)
+        assert [item.value for item in other.get_prefix("k")] == [b"other"]
 
 
 def test_concurrent_updates_lose_nothing(db: Client, background: ThreadPoolExecutor) -> None:

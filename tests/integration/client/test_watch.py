@@ -12,6 +12,7 @@ from rusd.client import (
     Delete,
     EventType,
     Put,
+    RejectedError,
     Watch,
     watch_stream,
 )
@@ -164,3 +165,12 @@ def test_watch_whose_start_was_cancelled_starts_with_the_next_iteration(
             return (await anext(watch)).value
 
     assert loop.call(main) == b"v"
+
+
+def test_event_above_the_response_limit_fails_the_watch(
+    db: Client, connect: ClientFactory, member: Member
+) -> None:
+    watch = connect(member.endpoint, max_response_bytes=1000).watch("k")
+    db.put("k", "v" * 1000)
+    with pytest.raises(RejectedError, match="larger than max"):
+        watch.poll(WAIT_S)
