@@ -16,6 +16,7 @@ from rusd.client.errors import (
     RejectedError,
     RolledBackError,
     SessionLostError,
+    TaskAbortedError,
     UnavailableError,
 )
 from rusd.client.lock import AsyncElection, AsyncLeadership, AsyncLock, AsyncSemaphore
@@ -117,6 +118,7 @@ __all__ = [
     "Service",
     "Session",
     "SessionLostError",
+    "TaskAbortedError",
     "Txn",
     "TxnResult",
     "UnavailableError",

@@ -8,9 +8,10 @@ from typing import Any, Final, TypeVar
 import grpc
 import grpc.aio
 
-from rusd.client.errors import ForkedError, StatusError
+from rusd.client.errors import ClientClosedError, ForkedError, StatusError, TaskAbortedError
 from rusd.client.runtime import (
     CHANNEL_CLOSED,
+    AbortHandler,
     ChannelOptions,
     ClientChannel,
     Condition,
@@ -32,9 +33,9 @@ A forked child lacks that thread, and would consume the wakeups that are meant f
 async def _await_grpc(operation: Awaitable[T], is_closed: Callable[[], bool]) -> T:
     """Awaits a gRPC operation, and converts its failure to StatusError.
 
-    grpc.aio raises CancelledError when this client closes the channel or stream. If `is_closed()`
-    is true, that also becomes StatusError, so that it is not mistaken for a cancellation of the
-    caller's task.
+    grpc.aio raises CancelledError when this client closes the channel or stream, which `is_closed`
+    tells, and when the application cancels one of grpc.aio's own tasks. That also becomes
+    StatusError, so that it is not mistaken for a cancellation of the caller's task.
     """
     task = asyncio.current_task()
     assert task is not None
@@ -44,7 +45,7 @@ async def _await_grpc(operation: Awaitable[T], is_closed: Callable[[], bool]) ->
     except grpc.RpcError as error:
         raise to_status_error(error) from None
     except asyncio.CancelledError:
-        if not is_closed() or task.cancelling() > cancellations:
+        if task.cancelling() > (cancellations if is_closed() else 0):
             raise
         raise StatusError("CANCELLED", CHANNEL_CLOSED) from None
 
@@ -151,7 +152,11 @@ class _AsyncioChannel:
             self._closed = True
             for call in list(self._calls):
                 call.cancel()
-            self._runtime.spawn(self._channel.close(), "close")
+            self._close_channel()
+
+    def _close_channel(self, error: TaskAbortedError | None = None) -> None:
+        if error is None or error.is_cancellation:
+            self._runtime.spawn(self._channel.close(), "close", self._close_channel)
 
 
 class _AsyncioCondition:
@@ -190,12 +195,22 @@ class AsyncioRuntime:
     def condition(self) -> Condition:
         return _AsyncioCondition()
 
-    def spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
+    def spawn(
+        self, work: Coroutine[Any, Any, None], name: str, on_abort: AbortHandler | None
+    ) -> None:
+        def finish(task: asyncio.Task[None]) -> None:
+            self._tasks.discard(task)
+            work.close()  # in case it was cancelled before its start
+            cause = asyncio.CancelledError() if task.cancelled() else task.exception()
+            if cause is not None and on_abort is not None:
+                on_abort(TaskAbortedError.from_cause(name, cause))
+            if isinstance(cause, Exception):
+                raise cause  # the event loop logs it
+
         task = asyncio.create_task(_run_task(work), name=f"rusd.client {name}")
-        task.add_done_callback(lambda _: work.close())  # in case it was cancelled before its start
+        task.add_done_callback(finish)
         self._tasks.add(task)
         self.loop = task.get_loop()
-        task.add_done_callback(self._tasks.discard)
 
     def check_usable(self) -> None:
         if _channel_pids - {os.getpid()}:
@@ -203,6 +218,8 @@ class AsyncioRuntime:
                 "grpc.aio does not work in a process that was forked after an AsyncClient had"
                 " connected: connect only after the fork, or use the blocking Client before it"
             )
+        if self.loop is not None and self.loop.is_closed():
+            raise ClientClosedError("the event loop on which this object was created has closed")
 
     def is_superseded(self) -> bool:
         if self.loop is None or not self.loop.is_closed():

@@ -15,7 +15,7 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 
 from rusd.client import errors
 from rusd.client.clock import monotonic
-from rusd.client.errors import StatusError, UnavailableError, final_error
+from rusd.client.errors import StatusError, TaskAbortedError, UnavailableError, final_error
 from rusd.client.methods import AUTHENTICATE, Method
 from rusd.client.options import Options
 from rusd.client.pool import NO_RESPONSE, REQUIRE_LEADER, ConnectionPool, MemberConnection
@@ -81,9 +81,17 @@ class FirstResponse:
         self._outcome: bytes | StatusError = b""
         self.is_empty = False
         """Whether the stream finished without a response, which is a failure with `is_last`."""
-        runtime.spawn(self._receive(on_done, is_last), "response")
+        self._on_done = on_done
+        runtime.spawn(self._receive(is_last), "response", self._on_abort)
 
-    async def _receive(self, on_done: Callable[[], None], is_last: bool) -> None:
+    def _on_abort(self, error: TaskAbortedError) -> None:
+        self.stream.cancel()
+        if not self.is_done:
+            self._outcome = StatusError("UNAVAILABLE", str(error))
+            self.is_done = True
+            self._on_done()
+
+    async def _receive(self, is_last: bool) -> None:
         try:
             message = await self.stream.receive()
             self._outcome = message or b""
@@ -93,7 +101,7 @@ class FirstResponse:
         except StatusError as status:
             self._outcome = status
         self.is_done = True
-        on_done()
+        self._on_done()
         if is_last:  # servers would count a cancellation as a failed request
             self.stream.send(None)
             with suppress(StatusError):

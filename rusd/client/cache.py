@@ -350,20 +350,18 @@ class AsyncCache(CacheReader, AsyncResource):
 
     async def _start(self) -> None:
         await self._follower.load(self._timeout)
-        self._store._transport.runtime.spawn(self._follow(), "cache")
+        self._store._transport.runtime.spawn(self._follow(), "cache", self._fail)
 
     async def _follow(self) -> None:
-        error: ClientError = ClientClosedError("the cache is closed")
         try:
             while await self._follower.advance():
                 self._changed.notify()
-        except ClientError as failure:
-            error = failure
-        finally:
+        except ClientError as error:
             self._fail(error)
 
     def _fail(self, error: ClientError) -> None:
         self._error = self._error or error
+        self._is_closed = True
         self._follower.stop()
         self._changed.notify()
 
@@ -397,16 +395,18 @@ class AsyncCache(CacheReader, AsyncResource):
             # Servers drop a progress request while any watcher of the stream starts in the future,
             # as that of a lock does in a quiet store.
             if self._is_reading.acquire(blocking=False):
-                follower.transport.runtime.spawn(self._read_progress(), "cache progress")
+                runtime = follower.transport.runtime
+                runtime.spawn(self._read_progress(), "cache progress", self._finish_reading)
         return True
 
     async def _read_progress(self) -> None:
-        try:
-            with suppress(ClientError):
-                await self._follower.advance_if_unchanged(self._timeout)
-        finally:
-            self._is_reading.release()
-            self._changed.notify()
+        with suppress(ClientError):
+            await self._follower.advance_if_unchanged(self._timeout)
+        self._finish_reading()
+
+    def _finish_reading(self, _error: object = None) -> None:
+        self._is_reading.release()
+        self._changed.notify()
 
     async def wait_for_change(self, revision: int, timeout: float | None = None) -> bool:
         """Waits until any cached key has changed at a revision later than `revision`, which

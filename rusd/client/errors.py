@@ -84,6 +84,24 @@ class RolledBackError(ClientError):
     """
 
 
+class TaskAbortedError(ClientError):
+    """A background task was cancelled, has failed or could not start. What it maintained has
+    stopped: create a new watch or cache.
+    """
+
+    @classmethod
+    def from_cause(cls, name: str, cause: BaseException) -> "TaskAbortedError":
+        """Returns the error for the task `name`, which the exception `cause` has stopped."""
+        if isinstance(cause, Exception):
+            return cls(f"the client's background task {name!r} failed: {cause!r}", "INTERNAL")
+        return cls(f"the client's background task {name!r} was cancelled", "CANCELLED")
+
+    @property
+    def is_cancellation(self) -> bool:
+        """Whether it was stopped from outside, so that starting it again can succeed at once."""
+        return self.code == "CANCELLED"
+
+
 class StatusError(ClientError):
     """The gRPC error status of a single attempt at one member. It is internal: `Transport` retries,
     or converts it to a public `ClientError` subclass.

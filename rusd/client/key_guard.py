@@ -37,9 +37,9 @@ class KeyGuard:
             elif isinstance(subscription.error, CompactedError | RolledBackError):
                 subscription.on_change = None
                 unregister()
-                self._transport.runtime.spawn(self._watch_again(), "key guard")
+                self._transport.runtime.spawn(self._watch_again(), "key guard", self._session._fail)
             elif subscription.error is not None:
-                self._session._mark_lost(str(subscription.error))
+                self._session._fail(subscription.error)
 
         unregister = self._session._on_loss(lambda: self._watches.unsubscribe(subscription))
         subscription.on_change = on_change
@@ -64,6 +64,6 @@ class KeyGuard:
                 self._session._mark_lost("its key was deleted")
             except ClientError as error:
                 if not self._transport.is_temporary(error):
-                    self._session._mark_lost(str(error))
+                    self._session._fail(error)
                 failures += 1
                 await self._transport.back_off(failures)

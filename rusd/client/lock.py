@@ -282,6 +282,7 @@ class AsyncLock:
                 enqueue, None, lambda _: count_write(1)
             )
         except LeaseNotFoundError:
+            (share.parent if share else session)._mark_lost("its lease has expired or was revoked")
             raise SessionLostError("the session is lost: its lease has expired") from None
         count_write(-1)
         return item, holders

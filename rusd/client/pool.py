@@ -129,10 +129,22 @@ class ConnectionPool:
         """Keeps the pool connected, and notifies `changed` of each version, until `remove_user`."""
         with self._lock:
             self._users.add(changed)
-            needs_monitor = not self._is_monitoring
+        self.ensure_monitored()
+
+    def ensure_monitored(self) -> None:
+        """Starts the task that probes and dials, if the pool has users and it is not running."""
+        with self._lock:
+            if self._is_monitoring or not self._users:
+                return
             self._is_monitoring = True
-        if needs_monitor:
-            self._runtime.spawn(self._monitor(), "monitor")
+        self._runtime.spawn(self._monitor(), "monitor", self._on_monitor_aborted)
+
+    def _on_monitor_aborted(self, error: TaskAbortedError) -> None:
+        self._is_monitoring = False
+        if error.is_cancellation:
+            self.ensure_monitored()
+        else:
+            self.failures.update(dict.fromkeys(self._options.endpoints, str(error)))
 
     def remove_user(self, changed: Condition) -> None:
         """Reverts `add_user`."""
@@ -226,7 +238,8 @@ class ConnectionPool:
                     if current.needs_probe or (is_silent and self._users):
                         current.probed_at = now
                         current.open_calls += 1
-                        self._runtime.spawn(self._check(current), "probe")
+                        on_abort = partial(self._finish_check, current)
+                        self._runtime.spawn(self._check(current), "probe", on_abort)
                 pause = min(self._dial_if_due() - now, interval / 4)
                 if not self._users:
                     self._is_monitoring = False
@@ -249,7 +262,9 @@ class ConnectionPool:
         self._next_index = next_index
         self._next_dial_at = next_dial_at
         self._open_dials += 1
-        self._runtime.spawn(self._dial_endpoint(index), "dial")
+        self._runtime.spawn(
+            self._dial_endpoint(index), "dial", lambda error: self._finish_dial(index, str(error))
+        )
         return self._next_dial_at
 
     async def _check(self, connection: MemberConnection) -> None:
@@ -260,11 +275,14 @@ class ConnectionPool:
                 )
         except StatusError as status:
             self.fail_over(connection, status)
-        finally:
-            connection.needs_probe = False
-            connection.probed_at = inf
-            self.release(connection)
-            self._notify()
+        connection.needs_probe = False
+        self._finish_check(connection)
+        self._notify()
+
+    def _finish_check(self, connection: MemberConnection, _error: object = None) -> None:
+        """Allows the next probe. Waking the monitor would make it spin while none can start."""
+        connection.probed_at = inf
+        self.release(connection)
 
     async def _probe(
         self, connection: MemberConnection, is_needed: Callable[[], bool], timeout: float | None
@@ -303,13 +321,15 @@ class ConnectionPool:
                     break
         except (OSError, ValueError) as error:
             failure = str(error)
-        finally:
-            with self._lock:
-                self._open_dials -= 1
-                self._failed_dials = self._failed_dials + 1 if self._needs_replacement() else 0
-                self._next_dial_at = monotonic() + self.retry_delay_s(self._failed_dials)
+        self._finish_dial(index, failure)
+
+    def _finish_dial(self, index: int, failure: str) -> None:
+        with self._lock:
+            self._open_dials -= 1
+            self._failed_dials = self._failed_dials + 1 if self._needs_replacement() else 0
+            self._next_dial_at = monotonic() + self.retry_delay_s(self._failed_dials)
         if failure and not self.closed:
-            self._report_failure(endpoint, failure)
+            self._report_failure(self._options.endpoints[index], failure)
         else:
             self._notify()
 

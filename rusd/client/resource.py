@@ -4,27 +4,42 @@ from abc import ABC, abstractmethod
 from collections.abc import Generator
 from typing import Any, Self
 
+from rusd.client.errors import ClientClosedError
+
 
 class AsyncResource(ABC):
-    """An object that `await` or `async with` starts, and that `close` stops."""
+    """An object that `await` or `async with` starts, and that `close` stops.
 
-    _is_started = False
+    A start that has failed or was cancelled can be repeated. Once the object is closed, or has
+    stopped for good, starting it raises ClientClosedError.
+    """
+
+    _is_starting = _is_started = _is_closed = False
 
     @abstractmethod
-    async def _start(self) -> None: ...
+    async def _start(self) -> None:
+        """Starts the resource. If this raises, it must leave nothing running."""
 
     @abstractmethod
     async def close(self) -> None:
         """Stops the resource. Closing it again does nothing."""
 
-    async def __aenter__(self) -> Self:
-        if not self._is_started:
+    async def _ensure_started(self) -> None:
+        if self._is_started or self._is_closed:
+            return
+        if self._is_starting:
+            raise RuntimeError("another task is starting this object")
+        self._is_starting = True
+        try:
+            await self._start()
             self._is_started = True
-            try:
-                await self._start()
-            except BaseException:
-                await self.close()
-                raise
+        finally:
+            self._is_starting = False
+
+    async def __aenter__(self) -> Self:
+        await self._ensure_started()
+        if self._is_closed:
+            raise ClientClosedError("this object is closed or has failed: create a new one")
         return self
 
     async def __aexit__(self, *_: object) -> None:

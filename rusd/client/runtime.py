@@ -22,11 +22,12 @@ import grpc
 
 from rusd.client import fork, threads
 from rusd.client.clock import monotonic, wall_time
-from rusd.client.errors import ClientError, StatusError
+from rusd.client.errors import ClientError, StatusError, TaskAbortedError
 
 T = TypeVar("T")
 Metadata = tuple[tuple[str, str], ...]
 ChannelOptions = Sequence[tuple[str, str | int]]
+AbortHandler = Callable[[TaskAbortedError], object]
 
 CHANNEL_CLOSED: Final = "the client closed the connection"
 _GEVENT_POOL_SIZE: Final = 256
@@ -122,11 +123,18 @@ class Runtime(Protocol):
     def condition(self) -> Condition:
         """Returns a new condition variable."""
 
-    def spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
-        """Runs `work` in the background."""
+    def spawn(
+        self, work: Coroutine[Any, Any, None], name: str, on_abort: AbortHandler | None
+    ) -> None:
+        """Runs `work` in the background, and calls `on_abort` if it does not return.
+
+        An application can cancel any task, as `asyncio.run` does, and a thread may fail to start.
+        `work` may then not have begun, so its `finally` cannot undo what its creator did. That is
+        the job of `on_abort`, which must not block, and may be called before `spawn` returns.
+        """
 
     def check_usable(self) -> None:
-        """Raises ClientError if grpcio cannot work in this process."""
+        """Raises ClientError if grpcio cannot work in this process, or the event loop is gone."""
 
     def is_superseded(self) -> bool:
         """Returns whether this runtime's event loop has closed, and the caller runs on another."""
@@ -405,22 +413,35 @@ class ThreadRuntime:
     def condition(self) -> Condition:
         return threads.ThreadCondition()
 
-    def spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
+    def spawn(
+        self, work: Coroutine[Any, Any, None], name: str, on_abort: AbortHandler | None
+    ) -> None:
+        def abort(cause: BaseException) -> None:
+            if on_abort is not None:
+                on_abort(TaskAbortedError.from_cause(name, cause))
+
         def main() -> None:
             thread = threading.current_thread()
             idle_name = thread.name
             thread.name = f"rusd.client {name}"
             try:
                 run(work)
+            except BaseException as cause:
+                abort(cause)
+                raise
             finally:
                 thread.name = idle_name
                 self._running.discard(work)
                 self._changed.notify()
 
         self._running.add(work)
-        if not threads.submit(main):
+        try:
+            if not threads.submit(main):
+                raise RuntimeError("the interpreter is shutting down")
+        except RuntimeError as cause:  # also if the process is at its limit of threads
             self._running.discard(work)
             work.close()
+            abort(cause)
 
     def check_usable(self) -> None:
         patcher = sys.modules.get("eventlet.patcher")

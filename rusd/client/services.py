@@ -38,7 +38,6 @@ class AsyncRegistration(AsyncResource):
         fields = {"Op": 0, "Addr": instance.address, "Metadata": instance.metadata}
         self._value = json.dumps(fields, separators=(",", ":")).encode()
         self._session: AsyncSession | None = None
-        self._is_closed = False
 
     @property
     def is_registered(self) -> bool:
@@ -47,7 +46,12 @@ class AsyncRegistration(AsyncResource):
 
     async def _start(self) -> None:
         first = await self._register()
-        self._store._transport.runtime.spawn(self._keep_registered(first), "registration")
+        first._transport.runtime.spawn(self._keep_registered(first), "registration", self._fail)
+
+    def _fail(self, error: ClientError) -> None:
+        self._is_closed = True
+        if self._session is not None:
+            self._session._fail(error)
 
     async def _register(self) -> AsyncSession:
         session = await AsyncSession(self._store, self._ttl)

@@ -157,20 +157,25 @@ class AsyncSession(AsyncResource):
             try:
                 await self._revoke()
             except BaseException:  # after a cancellation, others must not wait for the whole TTL
-                self._transport.runtime.spawn(self._revoke(), "revocation")
+                self._transport.runtime.spawn(self._revoke(), "revocation", self._abandon)
                 raise
 
     async def _revoke_in_background(self) -> None:
         """Waits only briefly for the revocation, so that an outage does not delay Ctrl-C."""
         is_done = False
 
-        async def revoke() -> None:
+        def finish(error: ClientError | None) -> None:
             nonlocal is_done
-            await self._revoke()
+            if error is not None:
+                self._abandon(error)
             is_done = True
             self._changed.notify()
 
-        self._transport.runtime.spawn(revoke(), "revocation")
+        async def revoke() -> None:
+            await self._revoke()
+            finish(None)
+
+        self._transport.runtime.spawn(revoke(), "revocation", finish)
         await self._changed.wait_for(lambda: is_done, CLEANUP_TIMEOUT_S)
 
     async def _revoke(self) -> None:
@@ -178,7 +183,12 @@ class AsyncSession(AsyncResource):
         try:
             await self._store.revoke_lease(self._lease, timeout=timeout)
         except ClientError as error:
-            log.info("lease %x is left to expire: %s", self._lease, error)
+            self._abandon(error)
+
+    def _abandon(self, error: ClientError) -> None:
+        """Gives up a release that has failed. A finalizer may get here, so it takes no lock."""
+        self._has_expired = True
+        log.info("lease %x is left to expire: %s", self._lease, error)
 
     async def _start(self) -> None:
         self._transport.check_open()
@@ -202,24 +212,26 @@ class AsyncSession(AsyncResource):
         self._ttl = ttl
         self._renewed_at = renewed_at
         self._lease = new_lease
-        self._transport.runtime.spawn(self._keep_alive(), "session")
+        self._transport.runtime.spawn(self._keep_alive(), "session", self._fail)
 
     async def _keep_alive(self) -> None:
         """Starts each renewal on time, without waiting for the response to the previous one."""
         transport = self._transport
         due_at = self._renewed_at
-        try:
-            while not await self._wait_lost_until(due_at):
-                due_at = self._renewed_at + self._ttl * _RENEW_AFTER_TTL_FRACTION
-                if now() >= due_at:
-                    if (connection := self._renewal_connection) is not None:
-                        transport.pool.report_slow(connection)
-                    due_at = now() + self._ttl * _HEDGE_AFTER_TTL_FRACTION
-                    transport.runtime.spawn(self._renew_with_retries(due_at), "renewal")
-        finally:
-            # The lease is not revoked here: that would take the margin away from the holder.
-            failure = self._renewal_failure or "; ".join(transport.failures.copy().values())
-            self._mark_lost(self._describe_loss() + (f" ({failure})" if failure else ""))
+        while not await self._wait_lost_until(due_at):
+            due_at = self._renewed_at + self._ttl * _RENEW_AFTER_TTL_FRACTION
+            if now() >= due_at:
+                if (connection := self._renewal_connection) is not None:
+                    transport.pool.report_slow(connection)
+                due_at = now() + self._ttl * _HEDGE_AFTER_TTL_FRACTION
+                renewal = self._renew_with_retries(due_at)
+                transport.runtime.spawn(renewal, "renewal", self._record_renewal_failure)
+        # The lease is not revoked here: that would take the margin away from the holder.
+        failure = self._renewal_failure or "; ".join(transport.failures.copy().values())
+        self._mark_lost(self._describe_loss() + (f" ({failure})" if failure else ""))
+
+    def _record_renewal_failure(self, error: ClientError) -> None:
+        self._renewal_failure = str(error)
 
     async def _renew_with_retries(self, until: float) -> None:
         for failures in count(1):
@@ -227,7 +239,7 @@ class AsyncSession(AsyncResource):
                 await self._renew()
                 break
             except ClientError as error:
-                self._renewal_failure = str(error)
+                self._record_renewal_failure(error)
             await self._transport.back_off(failures)
             if now() >= until or not self.is_valid:
                 return
@@ -263,8 +275,12 @@ class AsyncSession(AsyncResource):
                 if key in self._released_keys:
                     await self._transport.call(_REPEATABLE_DELETE, rpc.DeleteRangeRequest(key=key))
 
+    def _fail(self, error: ClientError) -> None:
+        self._mark_lost(str(error))
+
     def _mark_lost(self, reason: str) -> None:
         with self._lock:
+            self._is_closed = True
             self._loss_reason = self._loss_reason or reason
             callbacks = self._callbacks
             self._callbacks = set()
@@ -295,7 +311,7 @@ class SessionShare(AsyncSession):
 
     def __init__(self, store: Store, parent: AsyncSession, prefix: bytes) -> None:
         super().__init__(store, parent.ttl)
-        self._parent = parent
+        self.parent = parent
         self._lease = parent.lease
         if parent._transport is not self._transport:
             raise ValueError("the session belongs to another client")
@@ -307,20 +323,25 @@ class SessionShare(AsyncSession):
         self._on_loss(parent._on_loss(lambda: self._mark_lost(parent._describe_loss())))
 
     def _time_left(self) -> float:
-        return self._parent.remaining
+        return self.parent.remaining
 
     async def _revoke(self) -> None:
         key = self._store._codec.key(self.key)
-        released = self._parent._released_keys
+        released = self.parent._released_keys
         released.add(key)
         timeout = min(self._ttl, self._transport.options.timeout)
         try:
             await self._transport.call(_REPEATABLE_DELETE, rpc.DeleteRangeRequest(key=key), timeout)
         except ClientError as error:
-            log.info("%r will be deleted later: %s", key, error)
+            self._abandon(error)
         else:
             if not self.unanswered_writes:
                 released.discard(key)
                 return
-        cleanup = self._parent._delete_released_keys(_FIRST_CLEANUP_DELAY_S)
-        self._transport.runtime.spawn(cleanup, "cleanup")
+        cleanup = self.parent._delete_released_keys(_FIRST_CLEANUP_DELAY_S)
+        self._transport.runtime.spawn(cleanup, "cleanup", None)  # each renewal does it too
+
+    def _abandon(self, error: ClientError) -> None:
+        self._has_expired = True
+        self.parent._released_keys.add(self._store._codec.key(self.key))
+        log.info("%r will be deleted later: %s", self.key, error)

@@ -287,7 +287,8 @@ class _Lock(_BlockingWrapper[LockCore]):
         held = self._core._acquisition
         # Safety: a lock that was acquired explicitly may still be relied on.
         if self._is_used_by_statement and held and held.is_block and not held.is_released:
-            held.session._transport.runtime.spawn(core._release(held), "release")
+            session = held.session
+            session._transport.runtime.spawn(core._release(held), "release", session._abandon)
 
 
 class Lock(_Lock[AsyncLock]):

@@ -23,6 +23,7 @@ from rusd.client.errors import (
     ForkedError,
     RejectedError,
     StatusError,
+    TaskAbortedError,
     UnavailableError,
     final_error,
     is_transient,
@@ -192,7 +193,7 @@ class Transport:
             text = f"trying to send message larger than max ({len(message)} vs. {limit})"
             raise RejectedError(text, "RESOURCE_EXHAUSTED")
         if not can_start_threads():
-            return await self._call_at_exit(method, message, deadline)
+            return await self._call_at_exit(method, message, deadline, on_attempt)
 
         def start(
             connection: MemberConnection, metadata: Metadata, on_done: Callable[[], None]
@@ -214,11 +215,17 @@ class Transport:
         return await self.runtime.isolate(partial(self._complete, method, race))
 
     async def _call_at_exit(
-        self, method: Method[Request, Response], message: bytes, deadline: float
+        self,
+        method: Method[Request, Response],
+        message: bytes,
+        deadline: float,
+        on_attempt: Callable[[MemberConnection], None] | None,
     ) -> Response:
         """Makes one attempt, without the threads that connecting and hedging need."""
         if (connection := self.pool.current) is None:
             raise UnavailableError("cannot connect at interpreter shutdown", "UNAVAILABLE")
+        if on_attempt is not None:
+            on_attempt(connection)
         metadata = call_metadata(self._token or "", requires_leader=method.requires_leader)
         try:
             return method.response.FromString(
@@ -397,7 +404,7 @@ class _Download:
         self._waiting_since = inf
         self._is_closed = False
         self._failure: StatusError | None = None
-        transport.runtime.spawn(self._supervise(end), "download")
+        transport.runtime.spawn(self._supervise(end), "download", self._on_abort)
 
     async def receive(self) -> bytes | None:
         self._waiting_since = monotonic()
@@ -428,5 +435,12 @@ class _Download:
                     self._failure = StatusError("UNAVAILABLE", NO_RESPONSE)
         finally:
             pool.remove_user(self._changed)
-            self._stream.cancel()
-            pool.release(self._connection)
+        self._release()
+
+    def _on_abort(self, error: TaskAbortedError) -> None:
+        self._failure = StatusError("UNAVAILABLE", str(error))
+        self._release()
+
+    def _release(self) -> None:
+        self._stream.cancel()
+        self._pool.release(self._connection)

@@ -36,7 +36,6 @@ class AsyncWatch(AsyncResource):
         self._timeout = timeout
         self._subscription: Subscription | None = None
         self._events: deque[Event] = deque()
-        self._is_closed = False
         self._revision = max(request.start_revision - 1, 0)
 
     async def _start(self) -> None:
@@ -85,9 +84,7 @@ class AsyncWatch(AsyncResource):
         return await self._stream.transport.runtime.isolate(partial(self._queue_response, timeout))
 
     async def _queue_response(self, timeout: float | None) -> bool:
-        if not self._is_started:
-            await self._start()  # if this fails or is cancelled, the next call tries again
-            self._is_started = True
+        await self._ensure_started()
         if self._subscription is None:
             return False
         response = await self._stream.take(self._subscription, timeout)

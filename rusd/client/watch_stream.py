@@ -22,6 +22,7 @@ from rusd.client.errors import (
     CompactedError,
     RolledBackError,
     StatusError,
+    TaskAbortedError,
     UnavailableError,
     final_error,
     is_transient,
@@ -168,9 +169,18 @@ class _Reader:
 
     stream: OpenStream
     opened_at: float
+    finished: Condition
     watchers: dict[int, _Watcher] = field(default_factory=dict)
     has_served: bool = False
     failure: Exception | None = None
+
+    def fail(self, error: Exception) -> None:
+        self.failure = error
+        self.finished.notify()
+        self.stream.close()
+
+    def abort(self, error: TaskAbortedError) -> None:
+        self.fail(StatusError("UNAVAILABLE", str(error)))
 
 
 class WatchMultiplexer:
@@ -208,7 +218,12 @@ class WatchMultiplexer:
             needs_start = not self._is_running
             self._is_running = True
         if needs_start:
-            self.transport.runtime.spawn(self._run(), "watch stream")
+            self.transport.runtime.spawn(self._run(), "watch stream", self._on_abort)
+
+    def _on_abort(self, error: TaskAbortedError) -> None:
+        """Fails all watches. Resuming them would keep the application from stopping its tasks."""
+        self._is_running = False
+        self._fail_all(error)
 
     async def subscribe(
         self,
@@ -224,6 +239,7 @@ class WatchMultiplexer:
         """
         transport = self.transport
         transport.check_open()
+        deadline = transport.deadline(timeout)
         subscription = Subscription(request, transport.condition(), reports_progress=not is_raw)
         if not is_raw:
             subscription.detect_rollbacks(0)
@@ -231,7 +247,7 @@ class WatchMultiplexer:
         try:
             is_settled = await subscription.changed.wait_for(
                 lambda: subscription.is_established or subscription.error or transport.closed,
-                transport.deadline(timeout) - monotonic(),
+                deadline - monotonic(),
             )
             transport.check_open()
             if not is_settled:
@@ -239,6 +255,11 @@ class WatchMultiplexer:
         except BaseException:
             self.unsubscribe(subscription)
             raise
+        error = subscription.error
+        is_cancelled = isinstance(error, TaskAbortedError) and error.is_cancellation
+        # Cleanup code that runs after all tasks were cancelled can find the old stream.
+        if is_cancelled and not subscription.is_established:
+            return await self.subscribe(request, deadline - monotonic(), is_raw=is_raw)
         return subscription
 
     def unsubscribe(self, subscription: Subscription) -> None:
@@ -547,8 +568,8 @@ class WatchMultiplexer:
                 continue
             is_resumed = stream.connection is not unbroken
             unbroken = None
-            reader = _Reader(stream, monotonic())
-            status = await self._serve(reader, changed, is_resumed)
+            reader = _Reader(stream, monotonic(), changed)
+            status = await self._serve(reader, is_resumed)
             has_served = reader.has_served
             failures, logins = (1, 0) if has_served else (failures + 1, logins)
             if status is None:
@@ -593,9 +614,7 @@ class WatchMultiplexer:
             self._remove_subscription(subscription)
         subscription.notify()
 
-    async def _serve(
-        self, reader: _Reader, changed: Condition, is_resumed: bool
-    ) -> Exception | None:
+    async def _serve(self, reader: _Reader, is_resumed: bool) -> Exception | None:
         """Creates all watches on a stream, and waits until it fails, no watch remains, or the
         client has moved to another connection. Returns the failure, if any.
         """
@@ -609,9 +628,21 @@ class WatchMultiplexer:
                 self._create_watcher(subscription)
         if is_resumed:
             self._suspect_rollback()
-        runtime.spawn(self._read(reader, changed), "watch reader")
-        runtime.spawn(self._request_progress_until_idle(stream), "watch progress")
-        await self._wait_until_obsolete(reader, changed)
+        runtime.spawn(self._read(reader), "watch reader", reader.abort)
+        runtime.spawn(self._request_progress_until_idle(stream), "watch progress", self._reopen)
+        try:
+            await self._wait_until_obsolete(reader)
+        finally:
+            failure = self._retire(reader)
+        return failure
+
+    def _reopen(self, _error: TaskAbortedError) -> None:
+        """Replaces the stream, which also restarts all tasks that belong to it."""
+        if (stream := self._stream) is not None:
+            stream.cancel()
+
+    def _retire(self, reader: _Reader) -> Exception | None:
+        stream = reader.stream
         with self._lock:
             failure = reader.failure if self._stream is stream else None
             self._stream = None
@@ -626,7 +657,7 @@ class WatchMultiplexer:
             self._cancel_replaced_streams(keep=_MAX_REPLACED_STREAMS)
         return failure
 
-    async def _wait_until_obsolete(self, reader: _Reader, changed: Condition) -> None:
+    async def _wait_until_obsolete(self, reader: _Reader) -> None:
         pool = self.transport.pool
         connection = reader.stream.connection
         interval = self.transport.options.keepalive_time
@@ -639,7 +670,8 @@ class WatchMultiplexer:
             has_moved = current is not None and current is not connection and current.has_leader
             return has_moved and age >= len(self._replaced_streams) * _REPLACEMENT_INTERVAL_S
 
-        while not await changed.wait_for(is_obsolete, interval):
+        while not await reader.finished.wait_for(is_obsolete, interval):
+            pool.ensure_monitored()  # its thread may have failed to start
             if connection.responded_at > reader.opened_at + interval:  # it is not congested
                 self._cancel_replaced_streams(keep=0)
 
@@ -648,7 +680,7 @@ class WatchMultiplexer:
             while len(self._replaced_streams) > keep:
                 self._replaced_streams.popleft().cancel()
 
-    async def _read(self, reader: _Reader, finished: Condition) -> None:
+    async def _read(self, reader: _Reader) -> None:
         stream = reader.stream
         try:
             while (message := await stream.receive()) is not None:
@@ -665,10 +697,7 @@ class WatchMultiplexer:
                     subscription.notify()
             raise StatusError("UNAVAILABLE", "the member closed the watch stream")
         except Exception as error:  # consumers must not wait forever after a protocol violation
-            reader.failure = error
-        finally:
-            finished.notify()
-            stream.close()
+            reader.fail(error)
 
     def _suspect_rollback(self) -> None:
         """Holds back new responses until each watch's checkpoint has been verified. That starts
@@ -685,7 +714,12 @@ class WatchMultiplexer:
             )
             self._verifiers += count
         for _ in range(count):
-            self.transport.runtime.spawn(self._verify_queued(), "rollback check")
+            self.transport.runtime.spawn(self._verify_queued(), "rollback check", self._recheck)
+
+    def _recheck(self, error: TaskAbortedError) -> None:
+        with self._lock:
+            self._verifiers -= 1
+        self._reopen(error)
 
     async def _verify_queued(self) -> None:
         while not self.transport.closed:

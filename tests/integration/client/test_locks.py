@@ -125,6 +125,34 @@ def test_session_of_another_client_is_rejected(
         db.lock("q", session=connect(member.endpoint).session(LONG_TTL)).acquire()
 
 
+def test_shared_session_is_lost_once_a_lock_finds_its_lease_missing(db: Client) -> None:
+    session = db.session(LONG_TTL)
+    db.revoke_lease(session.lease)
+    with pytest.raises(SessionLostError):
+        db.lock("q", session=session).acquire()
+    assert not session.is_valid
+
+
+def test_shared_session_deletes_a_key_whose_release_has_failed(
+    db: Client,
+    connect: ClientFactory,
+    proxies: tuple[FaultProxy, FaultProxy],
+    clock: ManualSessionClock,
+) -> None:
+    client = connect(proxies[0].endpoint)
+    session = client.session(LONG_TTL)
+    transport = client._core._transport
+    with client.lock("q", session=session):
+        options = transport.options
+        transport.options = options._replace(timeout=0.01)
+        proxies[0].kill()
+    transport.options = options
+    proxies[0].restore()
+    clock.now = LONG_TTL / 2
+    wait_for_contenders(db, 0)
+    assert session.is_valid
+
+
 def test_shared_session_deletes_a_key_that_a_delayed_request_recreates(
     db: Client,
     connect: ClientFactory,

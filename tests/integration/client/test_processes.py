@@ -313,3 +313,34 @@ def test_only_an_interrupted_release_does_not_wait_for_the_cluster(run: RunProgr
         assert not db.lock("q").locked()
     """
     run(program)
+
+
+def test_nothing_looks_alive_if_the_interpreter_starts_no_more_threads(run: RunProgram) -> None:
+    """Python 3.12 refuses them in `atexit` handlers."""
+    program = """
+        from rusd.client import threads, transport
+
+        db.put("k", "v")
+        threads.can_start_threads = transport.can_start_threads = lambda: False
+        threads.submit = lambda _: False
+        assert db.get("k").value == b"v"
+        for start in (db.session, db.lock("q").__enter__):
+            with raises(ClientError):
+                start()
+        for start in (db.cache, db.watch):
+            with raises(ClientError):
+                start("k")
+    """
+    run(program)
+
+
+def test_cache_raises_after_its_event_loop_was_closed_with_pending_tasks(run: RunProgram) -> None:
+    program = """
+        loop = asyncio.new_event_loop()
+        cache = loop.run_until_complete(AsyncClient(**options).cache("").__aenter__())
+        loop.close()
+        with raises(ClientClosedError):
+            cache.get("k")
+        os._exit(0)
+    """
+    run(program)
