@@ -52,7 +52,7 @@ class PeerLimits:
     max_queued_chunks: int = 8192
     """Maximum messages, or chunks of large messages, queued on one connection."""
     max_calls: int = 256
-    """Maximum concurrent RPCs to one member, and from one member. Further calls wait."""
+    """Maximum concurrent RPCs of each method to one member, and from one. Further calls wait."""
     max_pending_handshakes: int = 64
     """Maximum accepted connections that have not sent their handshake request yet. Beyond this, the
     oldest such connection from the host that has the most is closed.

@@ -1,6 +1,7 @@
 """Sends RPCs to one member, and matches the responses."""
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
 from typing import Protocol
@@ -16,8 +17,18 @@ class _Link(Protocol):
     connection: PeerConnection | None
 
 
+class _MethodSlots:
+    """The calls of one method: how many are in flight, and those that wait, by their ID."""
+
+    def __init__(self) -> None:
+        self.admitted_count = 0
+        self.queued: dict[int, Callable[[], None]] = {}
+
+
 class RpcClient:
-    """The RPCs to one member. Beyond `max_calls` in flight, they wait in the order of arrival."""
+    """The RPCs to one member. Beyond `max_calls` of one method in flight, they wait in the order of
+    arrival. So no flood of other calls delays a lease renewal or a link probe.
+    """
 
     def __init__(self, member: int, limits: PeerLimits, control: _Link, bulk: _Link) -> None:
         self._member = member
@@ -26,8 +37,7 @@ class RpcClient:
         self._bulk = bulk
         self._loop = asyncio.get_running_loop()
         self._last_call_id = 0
-        self._admitted_count = 0
-        self._queued: dict[int, Callable[[], None]] = {}
+        self._slots_by_method: defaultdict[int, _MethodSlots] = defaultdict(_MethodSlots)
         self._sent: dict[int, Callable[[bytes | Exception], None]] = {}
 
     def call(self, method: int, body: bytes, timeout: float) -> Steps[bytes]:
@@ -35,16 +45,17 @@ class RpcClient:
         deadline = self._loop.time() + timeout
         self._last_call_id += 1
         call_id = self._last_call_id
+        slots = self._slots_by_method[method]
         try:
-            if self._admitted_count < self._limits.max_calls:
-                self._admitted_count += 1
+            if slots.admitted_count < self._limits.max_calls:
+                slots.admitted_count += 1
             else:
-                yield from wait_for(partial(self._queued.__setitem__, call_id))
+                yield from wait_for(partial(slots.queued.__setitem__, call_id))
             request = RpcRequest(call_id, method, max(0.0, deadline - self._loop.time()), body)
             response: bytes = yield from wait_for(partial(self._send, request))
             return response
         finally:
-            self._forget(call_id)
+            self._forget(slots, call_id)
 
     def _send(self, request: RpcRequest, done: Callable[[bytes | Exception], None]) -> None:
         link = self._bulk if request.method == PeerMethod.LINK_PROBE else self._control
@@ -59,14 +70,15 @@ class RpcClient:
         self._sent[request.number] = done
         connection.flush()
 
-    def _forget(self, call_id: int) -> None:
+    def _forget(self, slots: _MethodSlots, call_id: int) -> None:
         self._sent.pop(call_id, None)
-        if self._queued.pop(call_id, None) is not None:
+        queued = slots.queued
+        if queued.pop(call_id, None) is not None:
             return
-        if self._queued:  # the oldest takes this call's place
-            self._loop.call_soon(self._queued.pop(next(iter(self._queued))))
+        if queued:  # the oldest takes this call's place
+            self._loop.call_soon(queued.pop(next(iter(queued))))
         else:
-            self._admitted_count -= 1
+            slots.admitted_count -= 1
 
     def handle_response(self, payload: memoryview) -> None:
         """Completes the RPC that a response frame belongs to, unless that was cancelled."""

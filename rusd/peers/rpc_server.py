@@ -18,13 +18,24 @@ returns the response body.
 """
 
 
+class _MethodQueue:
+    """The calls of one method: how many are running, and those that wait."""
+
+    def __init__(self) -> None:
+        self.running_count = 0
+        self.calls: deque[tuple[RpcRequest, RpcHandler, float]] = deque()
+        """Each with its handler and the event loop time of its arrival."""
+
+
 class RpcDispatcher:
     """Runs the RPCs received on one connection, with limits on concurrency and memory.
 
-    At most `max_calls` calls, with a bounded total size, run at a time. Further calls are queued,
-    because the caller may have abandoned some that are still running here. When the queue reaches
-    the same limits, a member's calls fail, and a non-member's connection pauses. Calls are also
-    queued when too many start in one event loop iteration.
+    At most `max_calls` calls of each method run at a time, and the total size of all is bounded.
+    Further calls are queued, because the caller may have abandoned some that are still running
+    here. When the queue reaches the same limits, a member's calls fail, and a non-member's
+    connection pauses. Calls are also queued when too many start in one event loop iteration.
+
+    The methods take turns, so no flood of other calls delays a lease renewal.
     """
 
     def __init__(
@@ -38,8 +49,8 @@ class RpcDispatcher:
         self._running: dict[int, tuple[RpcRequest, Task, asyncio.TimerHandle]] = {}
         """The calls that have paused, by their `id`, each with the timer of its deadline."""
         self._running_bytes = 0
-        self._queue: deque[tuple[RpcRequest, RpcHandler, float]] = deque()
-        """Queued calls, each with its handler and the event loop time of its arrival."""
+        self._queues: dict[int, _MethodQueue] = {}
+        """By method, in the order of their turns. A non-member's calls share one queue."""
         self._queued_bytes = 0
 
     def dispatch(self, call: RpcRequest, handler: RpcHandler | None) -> None:
@@ -49,25 +60,34 @@ class RpcDispatcher:
         """
         if handler is None:
             self._send(RpcResponse(call.number, error=f"unknown method {call.method}"))
-        elif self.member and self._is_full(len(self._queue), self._queued_bytes):
+            return
+        queue = self._queue_of(call)
+        scheduler = self.context.scheduler
+        if self.member and self._is_queue_full(queue):
             # A pause would also stop the Raft messages for which the running calls wait.
             self._send(RpcResponse(call.number, error="too many calls are waiting"))
-        elif self._queue or not self._has_capacity or not self.context.scheduler.try_start_call():
-            self._queue.append((call, handler, self._loop.time()))
+        elif queue.calls or not self._has_capacity(queue) or not scheduler.try_start_call():
+            queue.calls.append((call, handler, self._loop.time()))
             self._queued_bytes += len(call.body)
-            if not self.member and self._is_full(len(self._queue), self._queued_bytes):
+            if not self.member and self._is_queue_full(queue):
                 self.connection.pause()
-            if self._has_capacity:
-                self.context.scheduler.enqueue_dispatcher(self)
+            if self._has_capacity(queue):
+                scheduler.enqueue_dispatcher(self)
         else:
             self._start(call, handler)
 
-    @property
-    def _has_capacity(self) -> bool:
-        """Whether another RPC may start, given the limits on the number and total request size of
-        this connection's running RPCs.
-        """
-        return not self._is_full(len(self._running), self._running_bytes)
+    def _queue_of(self, call: RpcRequest) -> _MethodQueue:
+        method = call.method if self.member else 0
+        if method not in self._queues:
+            self._queues[method] = _MethodQueue()
+        return self._queues[method]
+
+    def _has_capacity(self, queue: _MethodQueue) -> bool:
+        """Returns whether the limits on the running calls let another call of `queue` start."""
+        return not self._is_full(queue.running_count, self._running_bytes)
+
+    def _is_queue_full(self, queue: _MethodQueue) -> bool:
+        return self._is_full(len(queue.calls), self._queued_bytes)
 
     def _is_full(self, calls: int, size: int) -> bool:
         return calls >= self.max_calls or size >= self.context.limits.max_queued_control_bytes
@@ -79,6 +99,7 @@ class RpcDispatcher:
             timer = self._loop.call_later(call.timeout, self._time_out, call)
             self._running[id(call)] = call, task, timer
             self._running_bytes += len(call.body)
+            self._queue_of(call).running_count += 1
 
     def _time_out(self, call: RpcRequest) -> None:
         self._respond(call, RpcResponse(call.number, error=_TIMED_OUT))
@@ -94,22 +115,33 @@ class RpcDispatcher:
             task.cancel()
             timer.cancel()
             self._running_bytes -= len(call.body)
-            if self._queue:
+            self._queue_of(call).running_count -= 1
+            if self._next_method() is not None:
                 self.context.scheduler.enqueue_dispatcher(self)
 
+    def _next_method(self) -> int | None:
+        """Returns the first method that has a queued call which may start."""
+        for method, queue in self._queues.items():
+            if queue.calls and self._has_capacity(queue):
+                return method
+        return None
+
     def run_step(self) -> bool:
-        """Starts the oldest queued call. Returns whether another one can start now."""
-        if not self._queue or not self._has_capacity:
+        """Starts the next method's oldest queued call. Returns whether another can start now."""
+        method = self._next_method()
+        if method is None:
             return False
-        was_paused = not self.member and self._is_full(len(self._queue), self._queued_bytes)
-        call, handler, arrived_at = self._queue.popleft()
+        queue = self._queues.pop(method)
+        self._queues[method] = queue  # its next turn is the last
+        was_paused = not self.member and self._is_queue_full(queue)
+        call, handler, arrived_at = queue.calls.popleft()
         self._queued_bytes -= len(call.body)
         call.timeout -= self._loop.time() - arrived_at
         if call.timeout > 0:  # otherwise the caller has already timed out
             self._start(call, handler)
-        if was_paused and not self._is_full(len(self._queue), self._queued_bytes):
+        if was_paused and not self._is_queue_full(queue):
             self.connection.resume()
-        return bool(self._queue) and self._has_capacity
+        return self._next_method() is not None
 
     def _run(self, call: RpcRequest, handler: RpcHandler) -> Steps[None]:
         try:
@@ -139,6 +171,7 @@ class RpcDispatcher:
 
     def cancel(self) -> None:
         """Cancels all running and queued calls after the connection has closed."""
-        self._queue.clear()
+        for queue in self._queues.values():
+            queue.calls.clear()
         for call, _, _ in list(self._running.values()):
             self._end(call)

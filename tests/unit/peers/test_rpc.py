@@ -1,6 +1,7 @@
 """Deadlines and concurrency limits of peer RPCs, as the other end of the connection sees them."""
 
 import asyncio
+from collections import Counter
 from typing import Any, NoReturn
 
 import pytest
@@ -77,6 +78,50 @@ async def test_caller_queues_calls_in_order_and_sends_their_remaining_time() -> 
             assert [round(each.timeout) for each in requests_on(wire)] == [2, 3, 7, 4]
             await wire.send(response(requests_on(wire)[0].number))  # too late
         assert not wire.is_closing()
+
+
+@in_virtual_time
+async def test_call_is_sent_while_those_of_every_other_method_wait() -> None:
+    async with scripted_member(max_calls=2) as one:
+        wires = one.outbound(), one.outbound(ConnectionType.BULK)
+        calls = [one.peers.call_in_steps(2, each, b"", 60.0) for each in sorted([*PeerMethod] * 3)]
+        for call in calls:
+            next(call)
+        await settle()
+        sent = Counter(each.method for wire in wires for each in requests_on(wire))
+        assert sent == dict.fromkeys(PeerMethod, 2)
+        for call in reversed(calls):
+            call.close()
+
+
+@in_virtual_time
+async def test_call_is_served_while_the_queues_of_every_other_method_are_full() -> None:
+    async with scripted_member(max_calls=2) as one:
+        wire = await one.inbound()
+        handler = OneSecondHandler()
+        for method in PeerMethod:
+            one.peers.register_rpc_handler(method, handler)
+            for _ in range(5):  # two run, two are queued, and one fails
+                call = RpcRequest(method, method, 60.0, bytes([method]))
+                await wire.send(protocol.encode_rpc_request(call))
+        assert Counter(handler.started) == dict.fromkeys(PeerMethod, 2)
+        assert outcomes_on(wire) == [(each, "too many calls are waiting") for each in PeerMethod]
+        await asyncio.sleep(3)
+        assert Counter(handler.finished) == dict.fromkeys(PeerMethod, 4)
+
+
+@in_virtual_time
+async def test_renewal_overtakes_a_burst_of_other_calls() -> None:
+    burst = 200
+    async with scripted_member(max_calls=burst) as one:
+        handler = OneSecondHandler()
+        for method in PeerMethod.PROBE, PeerMethod.KEEP_ALIVE:
+            one.peers.register_rpc_handler(method, handler)
+        wire = await one.inbound()
+        renewal = RpcRequest(burst, PeerMethod.KEEP_ALIVE, 60.0, bytes([burst]))
+        wire.feed(b"".join([*map(request, range(burst)), protocol.encode_rpc_request(renewal)]))
+        await asyncio.sleep(3)
+        assert handler.started.index(burst) < burst // 2
 
 
 @in_virtual_time
