@@ -30,6 +30,8 @@ from rusd.pb.rpc_pb2 import (
     LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 )
+from rusd.peers.limits import PeerLimits
+from rusd.runtime.fair_semaphore import FairSemaphore
 from rusd.runtime.steps import Steps
 from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.lessor import Lessor, NoSuchLeaseError
@@ -50,6 +52,8 @@ _RENEWALS_PER_RESERVATION: Final = 256
 
 _KEY_LIST_COPIES: Final = 4
 """How often a lease's keys are in memory while their response is serialized."""
+_LISTED_LEASE_BYTES: Final = 48
+"""A lease's memory in LeaseLeases: its place in the list of IDs, and three encoded copies."""
 
 _random_bits: Final = SystemRandom().getrandbits
 
@@ -83,6 +87,8 @@ class LeaseService:
         self._headers = pipeline.headers
         self._min_ttl = min_ttl
         self._pipeline = pipeline
+        self._query_slots = FairSemaphore(PeerLimits().max_calls)
+        """Admits TTL queries in fair order, as many as can be in flight to the leader."""
         self.memory = pipeline.memory
         self.streams: set[KeepAliveStream] = set()
         self.auth_store.on_change.append(self._recheck_permissions)
@@ -182,13 +188,14 @@ class LeaseService:
             response = time_to_live(self.lessor, request)
         else:
             query = partial(self._primary.time_to_live, request)
-            response = yield from self._pipeline.run(call, query)
+            response = yield from self._pipeline.run(call, query, self._query_slots)
         if self.auth_store.enabled and response.keys:
             yield from self.authorizer.check_lease_read(call.identity, [response.keys])
         return response
 
     def _list_leases(self, call: Call[LeaseLeasesRequest]) -> Steps[bytes]:
         """Returns a linearizable list of all lease IDs."""
+        call.reservation.take(_LISTED_LEASE_BYTES * len(self.lessor))
         ids = yield from self._pipeline.run(call, self._primary.list_ids)
         if self.auth_store.enabled:
             yield from self.authorizer.check_lease_read(call.identity, self._attached_keys(ids))

@@ -435,9 +435,18 @@ class Pipeline:
         """
         return self._resume_after(call, wait_for(start))
 
-    def run(self, call: Call[R], operation: Callable[[], Coroutine[Any, Any, T]]) -> Steps[T]:
-        """Like `wait`, for a coroutine function. The coroutine is cancelled with the call."""
-        return self._resume_after(call, self._tasks.run(operation))
+    def run(
+        self,
+        call: Call[R],
+        operation: Callable[[], Coroutine[Any, Any, T]],
+        slots: FairSemaphore | None = None,
+    ) -> Steps[T]:
+        """Like `wait`, for a coroutine function. The coroutine is cancelled with the call.
+
+        With `slots`, it runs in one of them, and must not wait for memory.
+        """
+        steps = self._tasks.run(operation)
+        return self._resume_after(call, steps if slots is None else slots.run(call.flow, steps))
 
     def _resume_after(self, call: Call[R], wait: Steps[T]) -> Steps[T]:
         result = yield from wait

@@ -20,6 +20,8 @@ from rusd.pb.rpc_pb2 import (
     LeaseTimeToLiveRequest,
     PutRequest,
 )
+from rusd.peers.limits import PeerLimits
+from rusd.peers.protocol import PeerMethod
 from rusd.statemachine.entry import RequestKind
 from tests.support.api.fakes import RecordedStream
 from tests.support.inprocess_cluster import BlockableDisk, InProcessCluster, inprocess_cluster
@@ -243,3 +245,35 @@ async def test_long_lease_list_yields_and_may_have_leases_that_this_member_lacks
             await asyncio.sleep(0)
         assert not listing.done()
         assert [lease.ID for lease in (await listing).leases] == ids
+
+
+@pytest.mark.medium
+async def test_flood_of_ttl_queries_delays_no_renewal_and_no_other_clients_query(
+    tmp_path: Path,
+) -> None:
+    async with inprocess_cluster(tmp_path) as cluster:
+        follower = cluster[2]
+        await follower.grant(1, 1000)
+        slots = PeerLimits().max_calls
+        received = list[int]()
+        may_respond = asyncio.Event()
+
+        async def serve_query(_member: int, body: bytes) -> bytes:
+            received.append(LeaseTimeToLiveRequest.FromString(body).ID)
+            await may_respond.wait()
+            return b""
+
+        cluster[1].peers.register_rpc_handler(PeerMethod.TIME_TO_LIVE, serve_query)
+        flood = [LeaseTimeToLiveRequest(ID=2)] * 4 * slots
+        flooding = asyncio.create_task(follower.request_all(*flood))
+        await until(lambda: len(received) == slots, "the flood has reached the leader")
+        other = ResponseRecorder()
+        other.remote = "other"
+        querying = asyncio.create_task(follower.request(LeaseTimeToLiveRequest(ID=1), other))
+        stream, handler = open_keep_alive(follower)
+        handler.message(keep_alive_request(1))
+        (renewed,) = await stream.messages(1)
+        assert LeaseKeepAliveResponse.FromString(renewed).TTL == 1000
+        may_respond.set()
+        await asyncio.gather(flooding, querying)
+        assert received.index(1) < 2 * slots

@@ -12,7 +12,7 @@ from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime.log import Logger
 from rusd.wire.grpc import Status
 from rusd.wire.inprocess import InProcessPeer
-from rusd.wire.memory_budget import Reservation
+from rusd.wire.memory_budget import UNRESERVED_BYTES, Reservation
 from rusd.wire.service import RequestHeaders
 from tests.support.inprocess_member import in_process_server, running, until
 from tests.support.users import AuthUsers
@@ -111,3 +111,18 @@ async def test_keys_of_a_lease_wait_for_memory(tmp_path: Path) -> None:
         member.keyspace.responses = ResponseBudget(len(VALUE))
         assert await member.request(request) == errors.RESPONSE_TOO_LARGE
         assert (await member.request(rpc.LeaseTimeToLiveRequest(ID=1))).grantedTTL == 1000
+
+
+async def test_list_of_leases_waits_for_memory(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        memory = member.services.local_channel.dispatcher.memory
+        count = UNRESERVED_BYTES // 8  # each ID has 8 bytes
+        await member.request_all(*[rpc.LeaseGrantRequest(TTL=1000)] * count)
+        hog = Reservation(memory, ("", "hog"))
+        hog.resize(memory.capacity_bytes)
+        call = asyncio.ensure_future(member.request(rpc.LeaseLeasesRequest()))
+        await until(lambda: memory.waiting_count or call.done(), "the call is handled")
+        assert not call.done()
+        hog.release()
+        assert len((await call).leases) == count
+        assert not memory.reserved_bytes
