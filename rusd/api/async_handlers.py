@@ -4,12 +4,12 @@ disconnects.
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from functools import partial
 from typing import Any, Final, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
 from rusd.api import errors
+from rusd.api.authenticator import Authenticator
 from rusd.api.local_client import LocalCallError, LocalClient
 from rusd.api.method_permissions import Access
 from rusd.api.rpc import Audit, Rpc, Streaming
@@ -26,9 +26,11 @@ _NO_MESSAGE: Final = Status(
     Code.INTERNAL, "grpc: a unary call must carry one message, received none"
 )
 
-SendResponse = Callable[[Message], Coroutine[Any, Any, None]]
+SendResponse = Callable[[Message], None]
+"""Hands a response to the connection, which counts its memory. It never waits: back-pressure acts
+on the `LocalClient`, before a response is built.
+"""
 AsyncHandler = Callable[[LocalClient, M, SendResponse], Coroutine[Any, Any, None]]
-BoundHandler = Callable[[], Coroutine[Any, Any, None]]
 
 
 def cancel_with_call(task: "asyncio.Task[None]", client: UnaryClient, tag: int) -> None:
@@ -44,11 +46,12 @@ def cancel_with_call(task: "asyncio.Task[None]", client: UnaryClient, tag: int) 
 class HandlerTasks:
     """Adapts a service's async handlers to gRPC methods, and tracks their running tasks."""
 
-    def __init__(self, channel: InProcessChannel) -> None:
+    def __init__(self, channel: InProcessChannel, authenticator: Authenticator) -> None:
         """`channel` is the in-process gRPC channel through which the handlers call this member's
         other services, such as KV and Watch.
         """
         self._channel = channel
+        self._authenticator = authenticator
         self._open_calls: set[_CallTask] = set()
 
     def rpc(self, path: str, request_type: type[M], handler: AsyncHandler[M], route: str) -> Rpc:
@@ -59,12 +62,8 @@ class HandlerTasks:
         """
 
         def open_call(stream: ServerStream) -> StreamHandler:
-            client = LocalClient(self._channel, stream)
-
-            def bind_handler(data: bytes, send: SendResponse) -> BoundHandler:
-                return partial(handler, client, request_type.FromString(data), send)
-
-            task = _CallTask(stream, bind_handler, self._open_calls.discard)
+            client = LocalClient(self._channel, self._authenticator, stream)
+            task = _CallTask(stream, client, request_type, handler, self._open_calls.discard)
             self._open_calls.add(task)
             return task
 
@@ -83,25 +82,28 @@ class _CallTask:
     def __init__(
         self,
         stream: ServerStream,
-        bind_handler: Callable[[bytes, SendResponse], BoundHandler],
+        client: LocalClient,
+        request_type: type[Message],
+        handler: AsyncHandler[Any],
         on_closed: "Callable[[_CallTask], None]",
     ) -> None:
         self._stream = stream
-        self._bind_handler = bind_handler
+        self._client = client
+        self._request_type = request_type
+        self._handler = handler
         self._on_closed = on_closed
         self._task: asyncio.Task[None] | None = None
-        self._writable_event = asyncio.Event()
 
     def message(self, data: bytes) -> None:
         if self._task is not None:
             self._finish(_TOO_MANY_MESSAGES)
             return
         try:
-            bound_handler = self._bind_handler(data, self._send)
+            request = self._request_type.FromString(data)
         except DecodeError:
             self._finish(errors.MALFORMED_REQUEST)
         else:
-            self._task = asyncio.get_running_loop().create_task(self._run(bound_handler))
+            self._task = asyncio.get_running_loop().create_task(self._run(request))
             self._task.add_done_callback(self._forget_task)
 
     def _forget_task(self, _task: object) -> None:
@@ -118,15 +120,15 @@ class _CallTask:
             self._task.cancel()
 
     def writable(self) -> None:
-        self._writable_event.set()
+        self._client.notify_writable()
 
     def stop(self) -> None:
         self._finish(errors.STOPPED)
 
-    async def _run(self, bound_handler: BoundHandler) -> None:
+    async def _run(self, request: Message) -> None:
         status: Status | None = errors.INTERNAL
         try:
-            await bound_handler()
+            await self._handler(self._client, request, self._send)
             status = None
         except LocalCallError as error:
             # As in etcd, errors of the local client lose their gRPC code.
@@ -138,10 +140,7 @@ class _CallTask:
             self._task = None
             self._finish(status)
 
-    async def _send(self, response: Message) -> None:
-        while self._stream.congested:
-            self._writable_event.clear()
-            await self._writable_event.wait()
+    def _send(self, response: Message) -> None:
         self._stream.send(response.SerializeToString())
 
     def _finish(self, status: Status | None) -> None:

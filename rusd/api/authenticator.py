@@ -229,6 +229,17 @@ class Authenticator:
             return partial(self._identify_token, token, head.path)
         return None if identity is None else partial(self.store.identity, identity.user)
 
+    def credentials_of(self, head: RequestHeaders) -> dict[bytes, bytes]:
+        """Returns the least metadata that identifies the same user, for a call that outlives the
+        one with `head`.
+        """
+        if not self.store.enabled:
+            return {}
+        if (token := _token_of(head)) is not None:
+            return {_TOKEN_HEADER: token}
+        # Safety: a gateway's certificate does not identify the gateway's client.
+        return {_GATEWAY_HEADER: b""} if _GATEWAY_HEADER in head.metadata else {}
+
     def is_token_ahead(self, path: str, stream: ServerStream) -> bool:
         """Returns whether a stream's auth token was issued at a point in the Raft log that this
         member has not applied yet.

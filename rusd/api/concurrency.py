@@ -5,11 +5,13 @@ Each waiter's key is the name, a slash, and its lease ID in hexadecimal.
 """
 
 import asyncio
+from collections.abc import Awaitable
+from copy import copy
 from typing import Final, NamedTuple
 
-from rusd.api.local_client import LocalCallError, LocalClient, parse_response, wait_for_event
+from rusd.api.local_client import LocalCallError, LocalClient
 from rusd.pb import rpc_pb2 as rpc
-from rusd.pb.kv_pb2 import Event, KeyValue
+from rusd.pb.kv_pb2 import KeyValue
 
 _DEFAULT_LEASE_TTL_S: Final = 60
 """The TTL of the lease that the server grants when a Lock or Campaign request names no lease."""
@@ -27,10 +29,8 @@ class LockWaiter(NamedTuple):
     """The response header of the transaction that created the waiter's key, or found that it
     already existed.
     """
-    existing_kv: KeyValue | None
-    """The waiter's key-value if its lease already had a key in the lock's queue; None if the key
-    was newly created.
-    """
+    has_other_value: bool
+    """Whether its lease already had a key in the queue, and that key's value differs."""
     is_first: bool
     """Whether the waiter's key was the oldest in the queue when it was written. If so, the waiter
     already owns the lock.
@@ -42,12 +42,13 @@ def queue_prefix(name: bytes) -> bytes:
     return name + b"/"
 
 
-def oldest_key_request(prefix: bytes) -> rpc.RangeRequest:
+def oldest_key_request(prefix: bytes, *, keys_only: bool = False) -> rpc.RangeRequest:
     """Builds a range request for the oldest key under a prefix, which is the current owner."""
     return rpc.RangeRequest(
         key=prefix,
         range_end=prefix_range_end(prefix),
         limit=1,
+        keys_only=keys_only,
         sort_order=rpc.RangeRequest.ASCEND,
         sort_target=rpc.RangeRequest.CREATE,
     )
@@ -72,8 +73,9 @@ async def enqueue_waiter(client: LocalClient, name: bytes, lease: int, value: by
     lease = lease or await client.grant_lease(_DEFAULT_LEASE_TTL_S)
     prefix = queue_prefix(name)
     key = prefix + b"%x" % lease
-    get_owner = rpc.RequestOp(request_range=oldest_key_request(prefix))
-    writing = client.start_txn(
+    get_owner = rpc.RequestOp(request_range=oldest_key_request(prefix, keys_only=True))
+    response = await client.create(
+        key,
         rpc.TxnRequest(
             compare=[create_revision_equals(key, 0)],
             success=[
@@ -81,21 +83,15 @@ async def enqueue_waiter(client: LocalClient, name: bytes, lease: int, value: by
                 get_owner,
             ],
             failure=[rpc.RequestOp(request_range=rpc.RangeRequest(key=key)), get_owner],
-        )
+        ),
     )
-    try:
-        await asyncio.wait((writing,))  # unlike `await writing`, this never cancels it
-    except asyncio.CancelledError:
-        client.abandon_call()
-        if parse_response(await writing, rpc.TxnResponse).succeeded:
-            await client.clean_up(key)
-        raise
-    response = parse_response(writing.result(), rpc.TxnResponse)
     existing_kv = None if response.succeeded else response.responses[0].response_range.kvs[0]
     revision = existing_kv.create_revision if existing_kv is not None else response.header.revision
     owner = response.responses[1].response_range.kvs
     first = owner[0].create_revision == revision
-    return LockWaiter(prefix, key, lease, revision, response.header, existing_kv, first)
+    has_other_value = existing_kv is not None and existing_kv.value != value
+    header = copy(response.header)  # the original would keep the whole response in memory
+    return LockWaiter(prefix, key, lease, revision, header, has_other_value, first)
 
 
 async def wait_until_first(client: LocalClient, waiter: LockWaiter) -> rpc.ResponseHeader | None:
@@ -114,13 +110,17 @@ async def wait_until_first(client: LocalClient, waiter: LockWaiter) -> rpc.Respo
                 return None
             if predecessor is None:
                 return header
+            no_puts = [rpc.WatchCreateRequest.NOPUT]
             watches = [
-                rpc.WatchCreateRequest(key=key, start_revision=header.revision + 1)
+                rpc.WatchCreateRequest(key=key, start_revision=header.revision + 1, filters=no_puts)
                 for key in (predecessor.key, waiter.key)
             ]
-            await wait_for_event(client, Event.DELETE, *watches)
-    except (LocalCallError, asyncio.CancelledError):
+            await client.watch(lambda _header, _event: True, *watches)
+    except LocalCallError:
         await client.clean_up(waiter.key)
+        raise
+    except asyncio.CancelledError:
+        client.clean_up(waiter.key)  # not awaited, or this task would keep the client's request
         raise
 
 
@@ -128,17 +128,18 @@ async def _read_key_and_predecessor(
     client: LocalClient, waiter: LockWaiter
 ) -> tuple[rpc.ResponseHeader, KeyValue | None, KeyValue | None]:
     """Reads the waiter's own key and the key just ahead of it in the lock's queue, in one
-    transaction. Returns the response header and both key-values (None if missing).
+    transaction. Returns the response header and both keys without their values (None if missing).
     """
     predecessor_request = rpc.RangeRequest(
         key=waiter.prefix,
         range_end=prefix_range_end(waiter.prefix),
         limit=1,
+        keys_only=True,
         sort_order=rpc.RangeRequest.DESCEND,
         sort_target=rpc.RangeRequest.CREATE,
         max_create_revision=waiter.create_revision - 1,
     )
-    ranges = rpc.RangeRequest(key=waiter.key), predecessor_request
+    ranges = rpc.RangeRequest(key=waiter.key, keys_only=True), predecessor_request
     response = await client.txn(
         rpc.TxnRequest(success=[rpc.RequestOp(request_range=it) for it in ranges])
     )
@@ -146,13 +147,13 @@ async def _read_key_and_predecessor(
     return response.header, own, predecessor
 
 
-async def txn_if_key_owned(
+def txn_if_key_owned(
     client: LocalClient, key: bytes, revision: int, change: rpc.RequestOp
-) -> rpc.TxnResponse:
+) -> Awaitable[rpc.TxnResponse]:
     """Executes `change` in a transaction, provided that `key` still has create revision
     `revision`.
     """
-    return await client.txn(
+    return client.txn(
         rpc.TxnRequest(compare=[create_revision_equals(key, revision)], success=[change])
     )
 

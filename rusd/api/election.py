@@ -1,9 +1,9 @@
 """The Election service: the client with the oldest key under an election's name is its leader."""
 
-from contextlib import aclosing
 from typing import Final
 
 from rusd.api.async_handlers import HandlerTasks, SendResponse
+from rusd.api.authenticator import Authenticator
 from rusd.api.concurrency import (
     enqueue_waiter,
     oldest_key_request,
@@ -12,7 +12,7 @@ from rusd.api.concurrency import (
     txn_if_key_owned,
     wait_until_first,
 )
-from rusd.api.local_client import LocalCallError, LocalClient, wait_for_event
+from rusd.api.local_client import LocalCallError, LocalClient
 from rusd.api.rpc import Rpc
 from rusd.pb import election_pb2 as pb
 from rusd.pb import rpc_pb2 as rpc
@@ -28,8 +28,8 @@ _NO_LEADER_MESSAGE: Final = "election: no leader"
 class ElectionService:
     """Implements `v3electionpb.Election` on top of this member's KV, Lease and Watch services."""
 
-    def __init__(self, channel: InProcessChannel) -> None:
-        self.tasks = HandlerTasks(channel)
+    def __init__(self, channel: InProcessChannel, authenticator: Authenticator) -> None:
+        self.tasks = HandlerTasks(channel, authenticator)
 
     def rpcs(self) -> list[Rpc]:
         """Returns the service's RPCs."""
@@ -49,7 +49,7 @@ class ElectionService:
         leader = pb.LeaderKey(
             name=request.name, key=waiter.key, rev=waiter.create_revision, lease=waiter.lease
         )
-        if waiter.existing_kv is not None and waiter.existing_kv.value != request.value:
+        if waiter.has_other_value:
             try:
                 await _put_leader_value(client, leader, request.value)
             except LocalCallError:
@@ -59,14 +59,14 @@ class ElectionService:
             # etcd's concurrency package omits this check, and reports a leader whose lease has
             # expired.
             raise LocalCallError(_NOT_LEADER_MESSAGE)
-        await send(pb.CampaignResponse(header=waiter.header, leader=leader))
+        send(pb.CampaignResponse(header=waiter.header, leader=leader))
 
     async def _proclaim(
         self, client: LocalClient, request: pb.ProclaimRequest, send: SendResponse
     ) -> None:
         if not request.HasField("leader"):
             raise LocalCallError(_MISSING_LEADER_FIELD_MESSAGE)
-        await send(
+        send(
             pb.ProclaimResponse(
                 header=await _put_leader_value(client, request.leader, request.value)
             )
@@ -80,7 +80,7 @@ class ElectionService:
         leader = request.leader
         delete = rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=leader.key))
         response = await txn_if_key_owned(client, leader.key, leader.rev, delete)
-        await send(pb.ResignResponse(header=response.header))
+        send(pb.ResignResponse(header=response.header))
 
     async def _leader(
         self, client: LocalClient, request: pb.LeaderRequest, send: SendResponse
@@ -88,7 +88,7 @@ class ElectionService:
         response = await client.range(oldest_key_request(queue_prefix(request.name)))
         if not response.kvs:
             raise LocalCallError(_NO_LEADER_MESSAGE)
-        await send(pb.LeaderResponse(header=response.header, kv=response.kvs[0]))
+        send(pb.LeaderResponse(header=response.header, kv=response.kvs[0]))
 
     async def _observe(
         self, client: LocalClient, request: pb.LeaderRequest, send: SendResponse
@@ -96,44 +96,51 @@ class ElectionService:
         """Streams the current leader, and then every new leader and proclaimed value."""
         prefix = queue_prefix(request.name)
         while True:
-            response = await client.range(oldest_key_request(prefix))
-            header = response.header
-            leader = next(iter(response.kvs), None)
-            after_revision = header.revision
-            if leader is None:
-                create = rpc.WatchCreateRequest(
-                    key=prefix,
-                    range_end=prefix_range_end(prefix),
-                    start_revision=header.revision + 1,
-                )
-                first = await wait_for_event(client, Event.PUT, create)
-                if first is None:
-                    continue
-                header, event = first
-                leader = event.kv
-                # The header may have a later revision, and further events up to it may follow.
-                after_revision = leader.mod_revision
-            await send(pb.LeaderResponse(header=header, kv=leader))
-            await self._stream_proclamations(client, leader.key, after_revision, send)
+            await _observe_one_leader(client, prefix, send)
 
-    async def _stream_proclamations(
-        self, client: LocalClient, key: bytes, after_revision: int, send: SendResponse
-    ) -> None:
-        """Streams a leader's proclaimed values after `after_revision`, until its key is deleted."""
-        create = rpc.WatchCreateRequest(key=key, start_revision=after_revision + 1)
-        async with aclosing(client.watch_events(create)) as events:
-            async for header, event in events:
-                if event.type == Event.DELETE:
-                    return
-                await send(pb.LeaderResponse(header=header, kv=event.kv))
+
+async def _observe_one_leader(client: LocalClient, prefix: bytes, send: SendResponse) -> None:
+    """Streams the values of the current leader or else the next one, until its key is deleted or
+    a compaction interrupts the watch.
+    """
+    key, revision = await _send_current_leader(client, prefix, send)
+
+    def on_event(header: rpc.ResponseHeader, event: Event) -> bool:
+        nonlocal key
+        key = key or event.kv.key  # the first key in an empty queue leads
+        if event.kv.key != key:
+            return False
+        if event.type == Event.PUT:
+            send(pb.LeaderResponse(header=header, kv=event.kv))
+        return event.type == Event.DELETE
+
+    create = rpc.WatchCreateRequest(
+        key=key or prefix,
+        range_end=b"" if key else prefix_range_end(prefix),
+        start_revision=revision + 1,
+    )
+    await client.watch(on_event, create)
+
+
+async def _send_current_leader(
+    client: LocalClient, prefix: bytes, send: SendResponse
+) -> tuple[bytes, int]:
+    """Sends the leader, if there is one. Returns its key or b"", and the revision of the read."""
+    response = await client.range(oldest_key_request(prefix))
+    if not response.kvs:
+        return b"", response.header.revision
+    send(pb.LeaderResponse(header=response.header, kv=response.kvs[0]))
+    return response.kvs[0].key, response.header.revision
 
 
 async def _put_leader_value(
     client: LocalClient, leader: pb.LeaderKey, value: bytes
 ) -> rpc.ResponseHeader:
-    put = rpc.PutRequest(key=leader.key, value=value, lease=leader.lease)
     response = await txn_if_key_owned(
-        client, leader.key, leader.rev, rpc.RequestOp(request_put=put)
+        client,
+        leader.key,
+        leader.rev,
+        rpc.RequestOp(request_put=rpc.PutRequest(key=leader.key, value=value, lease=leader.lease)),
     )
     if not response.succeeded:
         raise LocalCallError(_NOT_LEADER_MESSAGE)

@@ -1,17 +1,19 @@
 """An in-process client with which a service calls this member's KV, Lease and Watch services.
 
 Its calls carry the original caller's token and certificate name, and are checked like external
-calls.
+calls. They are also subject to that caller's back-pressure. No budget counts what a handler keeps
+of their responses, so it must not keep a value while it waits.
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable
-from contextlib import aclosing
-from typing import Final, TypeVar
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from typing import Final, TypeAlias, TypeVar
 
 from google.protobuf.message import Message
 
 from rusd.api import errors
+from rusd.api.authenticator import Authenticator
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.kv_pb2 import Event
 from rusd.wire.grpc import Status
@@ -20,12 +22,12 @@ from rusd.wire.service import RequestHeaders, ServerStream
 
 M = TypeVar("M", bound=Message)
 
+EventHandler: TypeAlias = Callable[[rpc.ResponseHeader, Event], bool]
+"""Gets a watch event with the header of its response, and returns whether to stop watching."""
+_PendingResult: TypeAlias = asyncio.Future[bytes | Status]
+
 _TXN_PATH: Final = b"/etcdserverpb.KV/Txn"
 _DELETE_PATH: Final = b"/etcdserverpb.KV/DeleteRange"
-_MAX_QUEUED_RESPONSES: Final = 64
-"""How many unread responses an in-process watch may queue before it applies backpressure to the
-Watch service.
-"""
 
 
 class LocalCallError(Exception):
@@ -34,64 +36,102 @@ class LocalCallError(Exception):
     """
 
 
-class LocalClient:
-    """Calls this member's services on behalf of one client. Its methods raise `LocalCallError`."""
+class _UnaryCaller:
+    """Starts unary calls with one client's metadata. It does not refer to that client's call."""
 
-    def __init__(self, channel: InProcessChannel, stream: ServerStream) -> None:
+    def __init__(
+        self, channel: InProcessChannel, metadata: Mapping[bytes, bytes], origin: InProcessPeer
+    ) -> None:
+        self._channel = channel
+        self._metadata = metadata
+        self._origin = origin
+
+    def start(self, path: bytes, request: Message) -> tuple[InProcessCall, _PendingResult]:
+        result: _PendingResult = asyncio.get_running_loop().create_future()
+        slot = self._origin.response_slot
+
+        def on_result(outcome: bytes | Status) -> None:
+            if slot is not None:
+                slot.release()
+            if not result.done():
+                result.set_result(outcome)
+
+        head = RequestHeaders(path, self._metadata)
+        message = request.SerializeToString()
+        return self._channel.call_unary(head, message, on_result, self._origin), result
+
+    def delete(self, key: bytes) -> _PendingResult:
+        _, result = self.start(_DELETE_PATH, rpc.DeleteRangeRequest(key=key))
+        return result
+
+    def delete_if_created(self, key: bytes, txn: _PendingResult) -> None:
+        outcome = txn.result()
+        if isinstance(outcome, bytes) and rpc.TxnResponse.FromString(outcome).succeeded:
+            self.delete(key)
+
+
+class LocalClient:
+    """Calls this member's services on behalf of one client, one call at a time. Its methods raise
+    `LocalCallError`. A unary call starts at once, so that its request is not kept while it waits.
+    """
+
+    def __init__(
+        self, channel: InProcessChannel, authenticator: Authenticator, stream: ServerStream
+    ) -> None:
         """`stream` is the external client's gRPC call. Its token and certificate name are forwarded
         with every call made through `channel`.
         """
         self._channel = channel
-        self._metadata = stream.head.metadata
-        self._origin = InProcessPeer(stream.connection.common_name, stream.connection.remote)
-        self._latest_call: InProcessCall | None = None
+        self._authenticator = authenticator
+        self._stream = stream
+        client = stream.connection
+        self._origin = InProcessPeer(client.common_name, client.remote, stream.response_slot)
+        self._caller = _UnaryCaller(channel, stream.head.metadata, self._origin)
+        self._watch: InProcessStream | None = None
 
-    def abandon_call(self) -> None:
-        """Lets the call in progress fail, unless it is already in the log."""
-        if self._latest_call is not None:
-            self._latest_call.abandon()
+    def _call(self, path: bytes, request: Message, response_type: type[M]) -> Awaitable[M]:
+        return _response_of(*self._caller.start(path, request), response_type)
 
-    async def _call(self, path: bytes, request: Message, response_type: type[M]) -> M:
-        """Makes a unary call and returns its response. Cancellation abandons the call."""
-        try:
-            result = await self._start_call(path, request)
-        except asyncio.CancelledError:
-            self.abandon_call()
-            raise
-        return parse_response(result, response_type)
-
-    def _start_call(self, path: bytes, request: Message) -> asyncio.Future[bytes | Status]:
-        future: asyncio.Future[bytes | Status] = asyncio.get_running_loop().create_future()
-
-        def on_result(result: bytes | Status) -> None:
-            if not future.done():
-                future.set_result(result)
-
-        head = RequestHeaders(path, self._metadata)
-        message = request.SerializeToString()
-        self._latest_call = self._channel.call_unary(head, message, on_result, self._origin)
-        return future
-
-    async def range(self, request: rpc.RangeRequest) -> rpc.RangeResponse:
+    def range(self, request: rpc.RangeRequest) -> Awaitable[rpc.RangeResponse]:
         """Calls KV.Range."""
-        return await self._call(b"/etcdserverpb.KV/Range", request, rpc.RangeResponse)
+        return self._call(b"/etcdserverpb.KV/Range", request, rpc.RangeResponse)
 
-    async def txn(self, request: rpc.TxnRequest) -> rpc.TxnResponse:
+    def txn(self, request: rpc.TxnRequest) -> Awaitable[rpc.TxnResponse]:
         """Calls KV.Txn."""
-        return await self._call(_TXN_PATH, request, rpc.TxnResponse)
+        return self._call(_TXN_PATH, request, rpc.TxnResponse)
 
-    def start_txn(self, request: rpc.TxnRequest) -> asyncio.Future[bytes | Status]:
-        """Calls KV.Txn, and returns the future argument of `parse_response`."""
-        return self._start_call(_TXN_PATH, request)
+    def create(self, key: bytes, request: rpc.TxnRequest) -> Awaitable[rpc.TxnResponse]:
+        """Calls KV.Txn with a request that creates `key` if it succeeds. If the task is cancelled
+        meanwhile, a key that it still creates is deleted again.
+        """
+        return self._wait_until_created(key, *self._caller.start(_TXN_PATH, request))
 
-    async def delete(self, key: bytes) -> rpc.DeleteRangeResponse:
+    async def _wait_until_created(
+        self, key: bytes, call: InProcessCall, result: _PendingResult
+    ) -> rpc.TxnResponse:
+        try:
+            await asyncio.wait((result,))  # unlike `await result`, this never cancels it
+        except asyncio.CancelledError:
+            result.add_done_callback(partial(self._detached_caller().delete_if_created, key))
+            call.abandon()
+            raise
+        return _parse_response(result.result(), rpc.TxnResponse)
+
+    def delete(self, key: bytes) -> Awaitable[rpc.DeleteRangeResponse]:
         """Deletes a single key."""
-        request = rpc.DeleteRangeRequest(key=key)
-        return await self._call(_DELETE_PATH, request, rpc.DeleteRangeResponse)
+        return self._call(_DELETE_PATH, rpc.DeleteRangeRequest(key=key), rpc.DeleteRangeResponse)
 
-    async def clean_up(self, key: bytes) -> None:
-        """Tries to delete a waiter's key, even if the task is cancelled meanwhile."""
-        await self._start_call(_DELETE_PATH, rpc.DeleteRangeRequest(key=key))
+    def clean_up(self, key: bytes) -> Awaitable[object]:
+        """Tries to delete a waiter's key, whether or not the result is awaited."""
+        return self._detached_caller().delete(key)
+
+    def _detached_caller(self) -> _UnaryCaller:
+        """Returns a caller for work that may outlive the client's call, whose headers no connection
+        counts any more by then.
+        """
+        credentials = self._authenticator.credentials_of(self._stream.head)
+        origin = InProcessPeer(self._origin.common_name, self._origin.remote)
+        return _UnaryCaller(self._channel, credentials, origin)
 
     async def grant_lease(self, seconds: int) -> int:
         """Grants a lease with a TTL of `seconds`, and returns its ID."""
@@ -99,43 +139,45 @@ class LocalClient:
         path = b"/etcdserverpb.Lease/LeaseGrant"
         return (await self._call(path, request, rpc.LeaseGrantResponse)).ID
 
-    async def watch_events(
-        self, *create_requests: rpc.WatchCreateRequest
-    ) -> AsyncGenerator[tuple[rpc.ResponseHeader, Event], None]:
-        """Creates a watcher for each request, and yields (response header, event) pairs. The
-        iteration ends if a watcher's next revision has been compacted.
+    async def watch(self, on_event: EventHandler, *create_requests: rpc.WatchCreateRequest) -> None:
+        """Creates a watcher for each request, and passes their events to `on_event` until that
+        returns True, or until a watcher's next revision has been compacted.
+
+        Nothing is queued here: the watchers pause while the client's own stream is congested.
         """
-        head = RequestHeaders(b"/etcdserverpb.Watch/Watch", self._metadata)
-        stream: InProcessStream | None = None
-
-        def resume() -> None:
-            if stream is not None:
-                stream.notify_writable()
-
-        queue = _WatchResponseQueue(resume)
+        head = RequestHeaders(b"/etcdserverpb.Watch/Watch", self._stream.head.metadata)
+        observer = _WatchObserver(self._stream, on_event)
 
         def begin() -> None:
-            nonlocal stream
-            stream = self._channel.stream(head, queue, self._origin)
+            self._watch = self._channel.stream(head, observer, self._origin)
             for create in create_requests:
-                stream.message(rpc.WatchRequest(create_request=create).SerializeToString())
+                self._watch.message(rpc.WatchRequest(create_request=create).SerializeToString())
 
         try:
             await self._channel.run_when_scheduled(begin)
-            while True:
-                response = await queue.get()
-                for event in response.events:
-                    yield response.header, event
-                if response.canceled and response.compact_revision:
-                    return
-                if response.canceled:
-                    raise LocalCallError(_cancel_message(response.cancel_reason))
+            if (error := await observer.outcome) is not None:
+                raise LocalCallError(error)
         finally:
-            if stream is not None:
-                stream.cancel()
+            if self._watch is not None:
+                self._watch.cancel()
+                self._watch = None
+
+    def notify_writable(self) -> None:
+        """Resumes the watchers, after the client has read its earlier responses."""
+        if self._watch is not None:
+            self._watch.notify_writable()
 
 
-def parse_response(result: bytes | Status, response_type: type[M]) -> M:
+async def _response_of(call: InProcessCall, result: _PendingResult, response_type: type[M]) -> M:
+    """Waits for a response. Cancellation lets the call fail, unless it is already in the log."""
+    try:
+        return _parse_response(await result, response_type)
+    except asyncio.CancelledError:
+        call.abandon()
+        raise
+
+
+def _parse_response(result: bytes | Status, response_type: type[M]) -> M:
     """Returns the response of a unary call. Raises `LocalCallError` if the call has failed."""
     if isinstance(result, Status):
         raise LocalCallError(result.message)
@@ -147,43 +189,31 @@ def _cancel_message(reason: str) -> str:
     return reason.rpartition(" desc = ")[2]
 
 
-class _WatchResponseQueue:
-    """Queues the responses of a local watch stream, with backpressure."""
+class _WatchObserver:
+    """Passes on the events of a local watch stream, for as long as `outer` is not congested."""
 
-    def __init__(self, on_drained: Callable[[], None]) -> None:
-        self._queue: asyncio.Queue[rpc.WatchResponse | Status] = asyncio.Queue()
-        self._was_congested = False
-        self.on_drained = on_drained
+    def __init__(self, outer: ServerStream, on_event: EventHandler) -> None:
+        self._outer = outer
+        self._on_event = on_event
+        self.outcome: asyncio.Future[str | None] = asyncio.get_running_loop().create_future()
+        """Is set when the watch should end: to an error message, or to None."""
 
     @property
     def congested(self) -> bool:
-        self._was_congested = self._queue.qsize() >= _MAX_QUEUED_RESPONSES
-        return self._was_congested
+        return self.outcome.done() or self._outer.congested
 
     def message(self, data: bytes, /) -> None:
-        self._queue.put_nowait(rpc.WatchResponse.FromString(data))
+        if self.outcome.done():
+            return
+        response = rpc.WatchResponse.FromString(data)
+        for event in response.events:
+            if self._on_event(response.header, event):
+                self.outcome.set_result(None)
+                return
+        if response.canceled:
+            error = None if response.compact_revision else _cancel_message(response.cancel_reason)
+            self.outcome.set_result(error)
 
     def finished(self, status: Status | None, /) -> None:
-        self._queue.put_nowait(status or errors.WATCH_CANCELED)
-
-    async def get(self) -> rpc.WatchResponse:
-        """Returns the next response. Raises `LocalCallError` if the stream has ended."""
-        response = await self._queue.get()
-        if self._was_congested and not self.congested:
-            self.on_drained()
-        if isinstance(response, Status):
-            raise LocalCallError(response.message)
-        return response
-
-
-async def wait_for_event(
-    client: LocalClient, kind: Event.EventType, *create_requests: rpc.WatchCreateRequest
-) -> tuple[rpc.ResponseHeader, Event] | None:
-    """Creates the given watchers, and returns the first event of type `kind` with its response
-    header. Returns None if compaction canceled a watcher, so the event may have been missed.
-    """
-    async with aclosing(client.watch_events(*create_requests)) as events:
-        async for header, event in events:
-            if event.type == kind:
-                return header, event
-    return None
+        if not self.outcome.done():
+            self.outcome.set_result((status or errors.WATCH_CANCELED).message)

@@ -3,6 +3,7 @@
 from typing import Final
 
 from rusd.api.async_handlers import HandlerTasks, SendResponse
+from rusd.api.authenticator import Authenticator
 from rusd.api.concurrency import enqueue_waiter, wait_until_first
 from rusd.api.local_client import LocalCallError, LocalClient
 from rusd.api.rpc import Rpc
@@ -15,8 +16,8 @@ _SERVICE: Final = "/v3lockpb.Lock/"
 class LockService:
     """Implements `v3lockpb.Lock` on top of this member's KV, Lease and Watch services."""
 
-    def __init__(self, channel: InProcessChannel) -> None:
-        self.tasks = HandlerTasks(channel)
+    def __init__(self, channel: InProcessChannel, authenticator: Authenticator) -> None:
+        self.tasks = HandlerTasks(channel, authenticator)
 
     def rpcs(self) -> list[Rpc]:
         """Returns the service's RPCs."""
@@ -31,9 +32,9 @@ class LockService:
         header = await wait_until_first(client, waiter)
         if header is None:
             raise LocalCallError("mutex: session is expired")
-        await send(LockResponse(header=header, key=waiter.key))
+        send(LockResponse(header=header, key=waiter.key))
 
     async def _unlock(
         self, client: LocalClient, request: UnlockRequest, send: SendResponse
     ) -> None:
-        await send(UnlockResponse(header=(await client.delete(request.key)).header))
+        send(UnlockResponse(header=(await client.delete(request.key)).header))

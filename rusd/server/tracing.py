@@ -23,6 +23,7 @@ from rusd.wire.service import (
     ClientIdentity,
     ObservedClient,
     RequestHeaders,
+    ResponseSlot,
     ServerStream,
     StreamHandler,
     StreamMethod,
@@ -184,6 +185,10 @@ class _TracedStream:
             return
         _end_call_span(self._span, status)
         self._stream.finish(status)
+
+    @property
+    def response_slot(self) -> ResponseSlot | None:
+        return self._stream.response_slot
 
     @property
     def closed(self) -> bool:

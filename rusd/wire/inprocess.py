@@ -12,7 +12,7 @@ from typing import Final, Protocol, TypeAlias
 from rusd.wire.call_stats import CallStats
 from rusd.wire.dispatcher import BatchDispatcher
 from rusd.wire.grpc import Code, Status
-from rusd.wire.service import RequestHeaders, StreamHandler, StreamMethod
+from rusd.wire.service import RequestHeaders, ResponseSlot, StreamHandler, StreamMethod
 
 _DEADLINE_EXCEEDED: Final = Status(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
 _NO_RESPONSE: Final = Status(Code.INTERNAL, "the call finished without a response")
@@ -31,13 +31,20 @@ class InProcessPeer:
     such as a JSON gateway client. Services use it in place of a network connection.
     """
 
-    __slots__ = ("common_name", "remote")
+    __slots__ = ("common_name", "remote", "response_slot")
 
-    def __init__(self, common_name: str | None = None, remote: str = "") -> None:
+    def __init__(
+        self,
+        common_name: str | None = None,
+        remote: str = "",
+        response_slot: ResponseSlot | None = None,
+    ) -> None:
         self.common_name = common_name
         """The common name in the caller's client certificate, or None."""
         self.remote = remote
         """The caller's address and port, or "" if unknown."""
+        self.response_slot = response_slot
+        """The client's back-pressure. The caller must release it after each unary call."""
 
 
 class ResponseObserver(Protocol):
@@ -181,7 +188,7 @@ class InProcessCall(InProcessPeer):
         stats: CallStats,
     ) -> None:
         origin = origin or InProcessPeer()
-        super().__init__(origin.common_name, origin.remote)
+        super().__init__(origin.common_name, origin.remote, origin.response_slot)
         self._path = path
         self._stats = stats
         stats.open_in_process_calls[path] += 1
@@ -197,7 +204,7 @@ class InProcessCall(InProcessPeer):
         self._finish(_DEADLINE_EXCEEDED, Code.DEADLINE_EXCEEDED)
 
     def may_build_large_response(self, _stream_id: int) -> bool:
-        return True  # an in-process caller applies no backpressure
+        return self.response_slot is None or self.response_slot.try_acquire()
 
     def is_awaiting(self, _stream_id: int) -> bool:
         return self._is_awaited
@@ -209,7 +216,10 @@ class InProcessCall(InProcessPeer):
             self._on_cancel = cancel
 
     def defer(self, _stream_id: int, retry: Callable[[], None]) -> None:
-        retry()
+        if self.response_slot is None:
+            retry()
+        elif self._is_awaited:  # else its caller would never release the slot
+            self.response_slot.wait(retry)
 
     def reply(self, _stream_id: int, message: bytes) -> None:
         self._finish(message, Code.OK)
@@ -270,6 +280,7 @@ class InProcessStream:
         stats.open_in_process_calls[head.path] += 1
         self._messages_received = self._messages_sent = 0
         self.connection = origin
+        self.response_slot = origin.response_slot
         self.closed = False
         self.final_status: Status | None = None
         """The status with which the service finished the call, or None if it has not."""

@@ -195,6 +195,21 @@ class UnaryMethod:
     """If it raises, the whole batch fails. See `fail_on_bug`."""
 
 
+class ResponseSlot(Protocol):
+    """A stream's part in the back-pressure of its HTTP/2 connection. The in-process calls that
+    serve the stream use it, one at a time, as a unary call uses its `UnaryClient`.
+    """
+
+    def try_acquire(self) -> bool:
+        """Like `UnaryClient.may_build_large_response`."""
+
+    def wait(self, resume: Callable[[], None], /) -> None:
+        """Like `UnaryClient.defer`."""
+
+    def release(self) -> None:
+        """Frees the slot, or stops waiting for it. Does nothing if it is neither."""
+
+
 class ServerStream(Protocol):
     """The sending half of a streaming gRPC call. Use it only on the event loop."""
 
@@ -205,6 +220,10 @@ class ServerStream(Protocol):
     @property
     def connection(self) -> ClientIdentity:
         """The identity of the client that made the call."""
+
+    @property
+    def response_slot(self) -> ResponseSlot | None:
+        """None if the client's connection carries only one call at a time."""
 
     @property
     def closed(self) -> bool:

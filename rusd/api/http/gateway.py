@@ -38,6 +38,7 @@ from rusd.wire.grpc import Code, Status, parse_timeout
 from rusd.wire.http import HeaderFields, HttpExchange, HttpRequest, HttpResponse
 from rusd.wire.http1.connection import Http1Exchange
 from rusd.wire.http1.websocket import WebSocket
+from rusd.wire.http2.http_exchange import Http2Exchange
 from rusd.wire.inprocess import CallHandle, InProcessChannel, InProcessPeer, InProcessStream
 from rusd.wire.memory_budget import (
     Reservation,
@@ -155,11 +156,8 @@ class JsonGateway:
         body: RequestBodyParser,
     ) -> None:
         exchange.listener = body
-        self.run_conversion(
-            body.size_bytes,
-            body.parse_more,
-            lambda _: self._start_call(route, head, exchange, body),
-        )
+        body.on_parsed = partial(self._start_call, route, head, exchange, body)
+        self.run_conversion(body.size_bytes, body.parse_more, body.report_parsed)
 
     def _start_call(
         self,
@@ -189,10 +187,9 @@ class JsonGateway:
             _StreamResponder(self, exchange, route).open(self._channel, head, body)
         else:
             responder = _UnaryResponder(self, exchange, route.response_type)
-            # Pass the address on, so that one client's password guesses do not delay others'
-            # logins.
-            origin = InProcessPeer(remote=exchange.remote)
-            responder.call = self._channel.call(head, body.messages[0], responder.on_result, origin)
+            responder.call = self._channel.call(
+                head, body.messages[0], responder.on_result, responder.origin
+            )
 
 
 class RequestBodyParser:
@@ -221,6 +218,8 @@ class RequestBodyParser:
         self.error: Status | None = None
         """The error that ended parsing, if any."""
         self.is_exhausted = False
+        self.on_parsed: Callable[[], None] | None = None
+        """What `report_parsed` calls, unless the client has disconnected by then."""
 
     @property
     def partial_bytes(self) -> int:
@@ -247,6 +246,12 @@ class RequestBodyParser:
             self._continue_request(request)
         else:
             self._decode_requests()
+
+    def report_parsed(self, _: None) -> None:
+        """Calls `on_parsed` once. Runs on the event loop, after `parse_more`."""
+        if (on_parsed := self.on_parsed) is not None:
+            self.on_parsed = None
+            on_parsed()
 
     def _continue_request(self, request: PartialRequest) -> None:
         is_complete = request.add_line(self._next_line)
@@ -280,7 +285,8 @@ class RequestBodyParser:
         self.is_exhausted = True
 
     def closed(self) -> None:
-        """Drops the body, which may still wait for the thread when no connection counts it."""
+        """Drops the request, which may still wait for the thread when no connection counts it."""
+        self.on_parsed = None
         self._unparsed = iter(())
         self._partial = None
         self._next_line = b""
@@ -374,6 +380,7 @@ class _UnaryResponder:
         self._gateway = gateway
         self._exchange = exchange
         self._response_type = response
+        self.origin = _origin_of(exchange)
         self.call: CallHandle | None = None
         self._reservation: Reservation | None = None
         self._chunks: Iterator[bytes] | None = None
@@ -382,6 +389,7 @@ class _UnaryResponder:
 
     def on_result(self, result: bytes | Status) -> None:
         if isinstance(result, Status):
+            self._release_slot()
             respond_with_error(self._exchange, result)
             return
         self._reservation = self._gateway.hold(self._exchange, len(result))
@@ -390,6 +398,7 @@ class _UnaryResponder:
                 len(result), partial(to_json, self._response_type, result), self._send_ok
             )
             return
+        self._release_slot()  # the client may be waiting for another response before it reads this
         self._reservation.set_client_paced(is_paced=True)
         self._exchange.begin(200, (_JSON_CONTENT_TYPE_HEADER, *_OK_HEADERS))
         self._chunks = to_json_chunks(self._response_type, result)
@@ -397,6 +406,7 @@ class _UnaryResponder:
 
     def _send_ok(self, body: bytes) -> None:
         self._release()
+        self._release_slot()
         self._exchange.respond(HttpResponse(200, body, _JSON_CONTENT_TYPE, _OK_HEADERS))
 
     def _send_chunk(self, chunks: Iterator[bytes], chunk: bytes) -> None:
@@ -413,7 +423,12 @@ class _UnaryResponder:
         if self._reservation is not None:
             self._reservation.release()
 
+    def _release_slot(self) -> None:
+        if self.origin.response_slot is not None:
+            self.origin.response_slot.release()
+
     def closed(self) -> None:
+        self._release_slot()
         if self._chunks is not None:  # otherwise a conversion has the response, and releases it
             self._release()
         if self.call is not None:
@@ -450,7 +465,7 @@ class _StreamResponder:
     def open(
         self, channel: InProcessChannel, head: RequestHeaders, body: RequestBodyParser
     ) -> None:
-        stream = channel.stream(head, self, InProcessPeer(remote=self._exchange.remote))
+        stream = channel.stream(head, self, _origin_of(self._exchange))
         if stream.closed:
             return
         self._feeder = _RequestFeeder(
@@ -534,6 +549,12 @@ def respond_with_error(exchange: HttpExchange, status: Status) -> None:
     if status.code == Code.UNAUTHENTICATED:
         exchange.headers.append(("Www-Authenticate", status.message))
     exchange.respond(HttpResponse(HTTP_STATUS[status.code], body, _JSON_CONTENT_TYPE))
+
+
+def _origin_of(exchange: HttpExchange) -> InProcessPeer:
+    """Passes the address on, so that one client's password guesses do not delay others' logins."""
+    slot = exchange.response_slot if isinstance(exchange, Http2Exchange) else None
+    return InProcessPeer(remote=exchange.remote, response_slot=slot)
 
 
 def _first_request_only(descriptor: Descriptor, body: bytes, max_txn_ops: int) -> Iterator[bytes]:

@@ -82,6 +82,11 @@ class BackpressureQueue:
             self._large_response_stream_ids.add(stream_id)
         return True
 
+    def end_large_response(self, stream_id: int) -> None:
+        """Frees the place of a stream that stays open, or ends its wait for one."""
+        self._large_response_stream_ids.discard(stream_id)
+        self.deferred_calls.pop(stream_id, None)
+
     def _has_build_capacity(self) -> bool:
         building = self._large_response_stream_ids
         if len(building) >= self._max_large_responses:

@@ -18,12 +18,12 @@ def plain_http_method(handler: HttpHandler) -> StreamMethod:
     """
 
     def opened(stream: ServerStream) -> StreamHandler:
-        return _Http2Exchange(cast(Stream, stream), handler)  # only HTTP/2 streams use this method
+        return Http2Exchange(cast(Stream, stream), handler)  # only HTTP/2 streams use this method
 
     return StreamMethod("", opened, is_plain_http=True)
 
 
-class _Http2Exchange:
+class Http2Exchange:
     """One plain HTTP request over HTTP/2. Implements both `StreamHandler` and `HttpExchange`."""
 
     secure = True
@@ -31,7 +31,9 @@ class _Http2Exchange:
     def __init__(self, stream: Stream, handler: HttpHandler) -> None:
         self.headers: list[tuple[str, str]] = []
         self.listener: HttpStreamListener | None = None
-        self._stream = stream
+        self._stream: Stream | None = stream
+        """None once the client has gone, so that a handler that still waits keeps no headers."""
+        self.response_slot = stream.response_slot
         self._handler = handler
         self.remote = stream.connection.remote
         self._is_head_request = stream.head.metadata[b":method"] == b"HEAD"
@@ -40,12 +42,14 @@ class _Http2Exchange:
 
     def message(self, data: bytes) -> None:
         """Passes the request to the HTTP handler. `data` is its complete body."""
+        assert self._stream is not None
         self._handler(_to_http_request(self._stream.head, data), self)
 
     def half_closed(self) -> None:
         """Does nothing: this callback is never invoked for plain HTTP requests."""
 
     def closed(self) -> None:
+        self._stream = None
         if self.listener is not None:
             self.listener.closed()
 
@@ -57,11 +61,11 @@ class _Http2Exchange:
 
     @property
     def is_finished(self) -> bool:
-        return self._stream.closed
+        return self._stream is None or self._stream.closed
 
     @property
     def congested(self) -> bool:
-        return not self._stream.closed and self._stream.congested
+        return self._stream is not None and not self._stream.closed and self._stream.congested
 
     def respond(self, response: HttpResponse) -> None:
         fields = [*response.headers]
@@ -70,17 +74,21 @@ class _Http2Exchange:
         if response.content_type:
             fields.append(("content-type", response.content_type))
         body = b"" if self._is_head_request else response.body
-        self._stream.send_plain_http(self._encode_headers(response.status, fields), body, last=True)
+        self._send(self._encode_headers(response.status, fields), body, last=True)
 
     def begin(self, status: int, headers: HeaderFields) -> None:
-        self._stream.send_plain_http(self._encode_headers(status, headers), b"", last=False)
+        self._send(self._encode_headers(status, headers), b"", last=False)
 
     def write(self, data: bytes) -> None:
         if not self._is_head_request:
-            self._stream.send_plain_http(b"", data, last=False)
+            self._send(b"", data, last=False)
 
     def end(self) -> None:
-        self._stream.send_plain_http(b"", b"", last=True)
+        self._send(b"", b"", last=True)
+
+    def _send(self, block: bytes, body: bytes, *, last: bool) -> None:
+        if self._stream is not None:
+            self._stream.send_plain_http(block, body, last=last)
 
     def _encode_headers(self, status: int, fields: HeaderFields) -> bytes:
         date = strftime("%a, %d %b %Y %H:%M:%S GMT", gmtime())

@@ -71,6 +71,24 @@ class OpenCall:
         """The call's deadline, in monotonic seconds."""
 
 
+class StreamResponseSlot:
+    """Implements `ResponseSlot`. It may outlive its stream, and so does not refer to it."""
+
+    def __init__(self, calls: CallTable, stream_id: int) -> None:
+        self._calls = calls
+        self._stream_id = stream_id
+
+    def try_acquire(self) -> bool:
+        return self._calls.backpressure.may_build_large_response(self._stream_id)
+
+    def wait(self, resume: Callable[[], None], /) -> None:
+        self._calls.backpressure.deferred_calls[self._stream_id] = resume
+
+    def release(self) -> None:
+        self._calls.backpressure.end_large_response(self._stream_id)
+        self._calls.schedule_resume()
+
+
 class Stream(OpenCall):
     """The full state of a streaming call, or of a unary call that spans several frames. Implements
     `ServerStream`.
@@ -244,6 +262,10 @@ class Stream(OpenCall):
             self._outbound.on_drained(self)
 
     @property
+    def response_slot(self) -> StreamResponseSlot:
+        return StreamResponseSlot(self.connection, self.id)
+
+    @property
     def is_backpressured(self) -> bool:
         """Whether the client has left so many responses unread that this stream's requests must
         wait.
@@ -361,9 +383,9 @@ class StreamTable:
         return stream_id in self._reset_stream_ids
 
     def is_in_flight(self, stream_id: int) -> bool:
-        """Returns whether this unary call was dispatched and its service has not responded yet."""
+        """Returns whether a service has this unary or streaming call, and has not completed it."""
         call = self.calls.get(stream_id)
-        return call is not None and call.state in (DISPATCHED, ABANDONED)
+        return call is not None and call.state in (DISPATCHED, ABANDONED, RECEIVING)
 
     def count_open_calls(self, counts: CallCounts) -> None:
         """Adds this connection's unfinished gRPC calls, and the messages that its open streams have

@@ -25,6 +25,7 @@ class RecordedStream:
         self.head = RequestHeaders(b"", metadata or {})
         self.connection = ResponseRecorder()
         self.connection.common_name = common_name
+        self.response_slot = None
         self.closed = False
         self.sent: list[bytes] = []
         self.final_statuses: list[Status | None] = []

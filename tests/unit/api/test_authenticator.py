@@ -16,6 +16,7 @@ from rusd.node.linearizable_read import ReadCallback
 from rusd.pb.rpc_pb2 import PutRequest
 from rusd.statemachine.entry import RequestKind
 from rusd.wire.grpc import Status
+from rusd.wire.inprocess import InProcessPeer
 from rusd.wire.service import RequestHeaders, UnaryCall
 from tests.support.api.fakes import RecordedStream
 from tests.support.api.interceptor_harness import (
@@ -327,3 +328,18 @@ async def test_admitted_call_can_be_identified_again(tmp_path: Path) -> None:
         await harness.users.delete("both")
         with pytest.raises(AuthError):
             identify()
+
+
+@pytest.mark.parametrize("is_gateway", [False, True])
+async def test_credentials_identify_the_same_user_without_the_other_headers(
+    tmp_path: Path, is_gateway: bool
+) -> None:
+    async with running(tmp_path) as member:
+        authenticator = member.services.authenticator
+        assert not authenticator.credentials_of(RequestHeaders(b"", {b"token": b"unchecked"}))
+        await AuthUsers(member).set_up()
+        head = RequestHeaders(b"", {b"grpcgateway-accept" if is_gateway else b"other": b"padding"})
+        credentials = authenticator.credentials_of(head)
+        assert b"padding" not in credentials.values()
+        user = authenticator.user_of(InProcessPeer("root"), RequestHeaders(b"", credentials))
+        assert user == ("" if is_gateway else "root")

@@ -8,7 +8,7 @@ import asyncio
 import gc
 import json
 import re
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Container, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
@@ -26,6 +26,7 @@ from hpack import NeverIndexedHeaderTuple
 
 from rusd.api.http.gateway import JsonGateway
 from rusd.api.http.routes import gateway_routes
+from rusd.api.method_permissions import Access
 from rusd.api.rpc import Rpc
 from rusd.auth.simple_tokens import SimpleTokens, TokenRecord, new_secret, secret_digest
 from rusd.mvcc.store.encoding import varint
@@ -156,7 +157,7 @@ class GrpcCall(JsonCall):
 
 def live_markers(part: str) -> set[str]:
     """Returns the RPCs whose marker is in any object, garbage included, except in a Raft log."""
-    search = re.compile(rb"<%b of (/[\w./]+)>" % part.encode()).search
+    search = re.compile(rb"<%b of (/[\w./]*)>" % part.encode()).search
     tracked = [each for each in gc.get_objects() if type(each) is not Entry]
     found = set()
     while tracked:
@@ -172,11 +173,14 @@ def live_markers(part: str) -> set[str]:
     return found
 
 
-async def assert_freed(part: str) -> None:
+async def assert_freed(part: str, paths: Container[str] | None = None) -> None:
+    def live() -> list[str]:
+        return sorted(each for each in live_markers(part) if paths is None or each in paths)
+
     with suppress(AssertionError):
-        await until(lambda: not live_markers(part), "the calls are freed")
+        await until(lambda: not live(), "the calls are freed")
         return
-    pytest.fail(f"still in memory: the {part} of {sorted(live_markers(part))}")
+    pytest.fail(f"still in memory: the {part} of {live()}")
 
 
 class Caller:
@@ -312,6 +316,12 @@ async def test_call_is_freed_if_abandoned_while_it_waits_for_the_log(
         caller.end(disconnects=disconnects)
         # Only the writes of the Lock and Election services continue.
         await until(lambda: all(b".KV/" in x for x in +caller.server.counts().open), "they end")
+        # Only a write keeps anything: its own log entry.
+        rpcs = caller.member.services.rpcs.values()
+        delegated = {rpc.path for rpc in rpcs if rpc.access is Access.DELEGATED}
+        await assert_freed("request", delegated)
+        caller.end(disconnects=True)
+        await assert_freed("headers")
         caller.member.resume_apply()
 
 

@@ -7,6 +7,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from google.protobuf.message import Message
@@ -26,11 +27,12 @@ from rusd.pb.rpc_pb2 import (
 )
 from rusd.statemachine.entry import RequestKind
 from rusd.wire.grpc import Code, Status
-from rusd.wire.inprocess import InProcessStream
+from rusd.wire.inprocess import InProcessPeer, InProcessStream
 from rusd.wire.service import RequestHeaders
 from tests.support.api.fakes import RecordedStream
 from tests.support.inprocess_cluster import BlockableDisk
 from tests.support.inprocess_member import RunningMember, in_process_server, running, until
+from tests.support.users import AuthUsers
 
 FIRST_LOCK_REQUEST = LockRequest(name=b"l", lease=5)
 SECOND_LOCK_REQUEST = LockRequest(name=b"l", lease=6)
@@ -105,6 +107,38 @@ async def test_cancelled_lock_call_deletes_its_new_key(tmp_path: Path) -> None:
             assert (b"l/5" in harness.keys) is is_held
 
 
+@pytest.mark.parametrize("is_waiting", [False, True], ids=["writing", "waiting"])
+@pytest.mark.parametrize("credentials", ["token", "authorization", "certificate"])
+async def test_cancelled_lock_call_deletes_its_key_as_its_user(
+    tmp_path: Path, credentials: str, is_waiting: bool
+) -> None:
+    async with lock_service(tmp_path) as harness:
+        member = harness.member
+        await member.request(PutRequest(key=b"l/holder"))
+        await AuthUsers(member).set_up()
+        member.applier.auth_applier.activate_tokens(
+            Mock(resolve=lambda _: member.storage.auth_store.identity("root"))
+        )
+        has_token = credentials != "certificate"
+        head = RequestHeaders(
+            b"/v3lockpb.Lock/Lock", {credentials.encode(): b"t"} if has_token else {}
+        )
+        origin = InProcessPeer(None if has_token else "root")
+        revision = member.keyspace.revision
+        disk = BlockableDisk(member.wal)
+        disk.block()
+        stream = harness.channel.stream(head, RecordingClient(), origin)
+        stream.message(FIRST_LOCK_REQUEST.SerializeToString())
+        await until(disk.waiting.is_set, "its key is being written")
+        if is_waiting:
+            disk.unblock()
+            await until(lambda: len(member.storage.watchers), "it waits")
+        stream.cancel()
+        disk.unblock()
+        await until(lambda: member.keyspace.revision == revision + 2, "it is put and deleted")
+        assert b"l/5" not in harness.keys
+
+
 async def test_lock_call_requires_exactly_one_message(tmp_path: Path) -> None:
     async with lock_service(tmp_path) as harness:
         for requests in ((), (FIRST_LOCK_REQUEST, FIRST_LOCK_REQUEST)):
@@ -166,12 +200,26 @@ async def test_election_observer_misses_no_proclamation(tmp_path: Path) -> None:
             await harness.member.request(PutRequest(key=b"e/1", value=value))
         assert len(client.responses) == 2
         (watch,) = harness.member.services.watch.streams
-        assert watch.congested, "the observer's queue is bounded"
+        assert watch.congested, "its watch pauses"
         client.congested = False
         stream.notify_writable()
         await until(lambda: len(client.responses) == 200, "all of them")
         assert [LeaderResponse.FromString(each).kv.value for each in client.responses] == values
         stream.cancel()
+
+
+async def test_election_observer_reports_only_the_leader(tmp_path: Path) -> None:
+    async with lock_service(tmp_path) as harness:
+        member = harness.member
+        client, _ = harness.call("/v3electionpb.Election/Observe", LeaderRequest(name=b"e"))
+        await until(lambda: len(member.storage.watchers), "it waits for a leader")
+        for key in b"e/1", b"e/2", b"e/3", b"e/1":
+            await member.request(PutRequest(key=key))
+        for key in b"e/2", b"e/1":
+            await member.request(DeleteRangeRequest(key=key))
+        await until(lambda: len(client.responses) >= 3, "the next leader")
+        leaders = [LeaderResponse.FromString(each).kv.key for each in client.responses]
+        assert leaders == [b"e/1", b"e/1", b"e/3"]
 
 
 async def test_local_watch_ends_on_compaction_and_raises_on_rejection(
@@ -180,11 +228,15 @@ async def test_local_watch_ends_on_compaction_and_raises_on_rejection(
     async with lock_service(tmp_path) as harness:
         await harness.member.request_all(*[PutRequest(key=b"a")] * 3)
         await harness.member.request(CompactionRequest(revision=3))
-        client = LocalClient(harness.channel, RecordedStream().stream)
+        client = LocalClient(
+            harness.channel, harness.member.services.authenticator, RecordedStream().stream
+        )
         compacted = WatchCreateRequest(key=b"a", start_revision=1)
-        assert [each async for each in client.watch_events(compacted)] == []
+        on_event = Mock()
+        await client.watch(on_event, compacted)
+        on_event.assert_not_called()
         with pytest.raises(LocalCallError, match="watcher range is empty"):
-            await anext(client.watch_events(WatchCreateRequest(key=b"b", range_end=b"a")))
+            await client.watch(on_event, WatchCreateRequest(key=b"b", range_end=b"a"))
         assert not harness.member.services.watch.streams
 
 

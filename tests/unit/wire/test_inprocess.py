@@ -3,6 +3,7 @@
 import asyncio
 from functools import partial
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -66,6 +67,21 @@ async def test_unary_call_has_exactly_one_outcome(code: Code, expected: list[obj
     assert (responses, events) == (expected, ["retried", "cancelled", "at once"])
     assert server.finished_calls() == {code: 1}
     assert server.refusals.counts[Limit.RESPONSE_SIZE] == expected.count(TOO_LARGE)
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+@in_virtual_time
+async def test_only_an_awaited_call_waits_for_its_clients_slot(is_cancelled: bool) -> None:
+    server = VirtualServer()
+    slot = Mock(try_acquire=lambda: False)
+    call = server.in_process.call(head("Hold"), b"", Mock(), InProcessPeer(response_slot=slot))
+    if is_cancelled:
+        call.cancel()
+    await settle()
+    ((client, tag, _, _),) = server.service.held
+    assert not client.may_build_large_response(tag)
+    client.defer(tag, Mock())
+    assert slot.wait.called is not is_cancelled
 
 
 @in_virtual_time

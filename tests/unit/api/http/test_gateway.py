@@ -308,6 +308,25 @@ async def test_gateway_drops_an_unparsed_body_when_its_client_disconnects() -> N
     assert held_bytes < 1_000_000
 
 
+async def test_gateway_drops_the_headers_of_an_unparsed_request_when_its_client_leaves() -> None:
+    harness = GatewayHarness()
+    is_released = threading.Event()
+    harness.thread.submit(is_released.wait, TIMEOUT_S)
+    exchange = RecordingExchange()
+    size = 1_000_000
+    before = allocated_bytes()
+    request = HttpRequest("POST", "/v3/kv/put", "", {"grpc-metadata-x": "x" * size}, b" " * size)
+    harness.gateway.handle(request, exchange)
+    del request
+    exchange.is_finished = True
+    assert exchange.listener is not None
+    exchange.listener.closed()
+    held_bytes = allocated_bytes() - before
+    is_released.set()
+    await asyncio.to_thread(harness.thread.shutdown)
+    assert held_bytes < size // 2
+
+
 @pytest.mark.parametrize("client", ["reads", "leaves while idle", "leaves during a conversion"])
 async def test_large_response_is_reserved_and_paced_by_its_client(client: str) -> None:
     harness = GatewayHarness()
