@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from functools import partial
 from socket import socket
 from typing import TYPE_CHECKING, Final
@@ -119,9 +120,9 @@ class Listeners:
             pages.update(extension.pages(self._metrics_handler.families))
         self.http_paths = tuple(pages)
         """The HTTP paths of the client port, excluding those of the JSON gateway."""
-        self._metrics_server = Server(
-            (), HttpRouter(monitoring_routes).handle, _server_limits(config), server.log
-        )
+        # Its budget is outside the pool, so that full client ports cannot fail a liveness probe.
+        limits = replace(server.limits, max_total_buffered_bytes=plan_memory().min_share_bytes)
+        self._metrics_server = Server((), HttpRouter(monitoring_routes).handle, limits, server.log)
 
     def _record_missed_logins(self) -> None:
         """Accepts the tokens that were issued while this member was down, as etcd does, but only

@@ -167,16 +167,19 @@ class HealthChecks:
         exchange: HttpExchange,
     ) -> None:
         reasons: dict[str, str] = {}
+        # `done` must not keep the request, because the barrier may keep it for longer than the
+        # client stays.
+        is_verbose = "verbose" in parse_qs(request.query, keep_blank_values=True)
 
         def done(name: str, reason: str) -> None:
             reasons[name] = reason
             self.last_check_results[path, name] = not reason
             self.check_counts[path, name, not reason] += 1
             if len(reasons) == len(checks):
-                exchange.respond(_format_check_results(reasons, request))
+                exchange.respond(_format_check_results(reasons, is_verbose=is_verbose))
 
         if not checks:
-            exchange.respond(_format_check_results(reasons, request))
+            exchange.respond(_format_check_results(reasons, is_verbose=is_verbose))
         for name, check in checks:
             check(partial(done, name))
 
@@ -251,7 +254,7 @@ def startup_routes(get_status: Callable[[], tuple[str, bool]]) -> dict[str, Http
     return dict.fromkeys(paths, get_only(handle)) | {"/v3/": handle}
 
 
-def _format_check_results(reasons: dict[str, str], request: HttpRequest) -> HttpResponse:
+def _format_check_results(reasons: dict[str, str], *, is_verbose: bool) -> HttpResponse:
     failed = any(reasons.values())
     lines = [
         f"[-]{name} failed: {reason}\n" if reason else f"[+]{name} ok\n"
@@ -260,5 +263,4 @@ def _format_check_results(reasons: dict[str, str], request: HttpRequest) -> Http
     ]
     if failed:
         return HttpResponse(503, "".join((*lines, "\n")).encode())
-    verbose = "verbose" in parse_qs(request.query, keep_blank_values=True)
-    return HttpResponse(200, "".join((*(lines if verbose else ()), "ok\n")).encode())
+    return HttpResponse(200, "".join((*(lines if is_verbose else ()), "ok\n")).encode())

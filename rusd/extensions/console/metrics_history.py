@@ -6,6 +6,7 @@ import time
 from array import array
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from itertools import accumulate
 from typing import Final
 from urllib.parse import parse_qs
@@ -172,6 +173,10 @@ class MetricsHistoryProxy:
         self._peers = peers
         self._local_id = local_id
         self._tasks = BackgroundTasks()
+        self._waiting: dict[int, list[HttpExchange]] = {}
+        """The requests that share the fetch in progress, by member. They need no account, and a
+        response for each would fill the peer connection, which also carries lease renewals.
+        """
         peers.register_rpc_handler(PeerMethod.RECENT, self._serve_peer)
 
     def handle(self, request: HttpRequest, exchange: HttpExchange) -> None:
@@ -183,15 +188,18 @@ class MetricsHistoryProxy:
             self._history.handle(request, exchange)
             return
         member = int(requested_id) if requested_id.isascii() and requested_id.isdigit() else 0
-        self._tasks.start(self._fetch_from_peer(member, exchange))
+        if member not in self._waiting:
+            self._waiting[member] = []
+            self._tasks.start(self._fetch_from_peer(member))
+        self._waiting[member].append(exchange)
 
-    async def _fetch_from_peer(self, member: int, exchange: HttpExchange) -> None:
-        try:
+    async def _fetch_from_peer(self, member: int) -> None:
+        response = HttpResponse(503, b"this member does not respond\n")
+        with suppress(PeerCallError, PeerUnreachableError, TimeoutError):
             body = await self._peers.call(member, PeerMethod.RECENT, b"", _PEER_TIMEOUT_S)
-        except (PeerCallError, PeerUnreachableError, TimeoutError):
-            exchange.respond(HttpResponse(503, b"this member does not respond\n"))
-        else:
-            exchange.respond(HttpResponse(200, body, "application/json"))
+            response = HttpResponse(200, body, "application/json")
+        for exchange in self._waiting.pop(member):
+            exchange.respond(response)
 
     async def _serve_peer(self, _member: int, _body: bytes) -> bytes:
         return self._history.to_json()
