@@ -75,9 +75,9 @@ class Http2Client:
             body = prefixed(request.SerializeToString())
             self.send(rpc.path, body, ("content-type", "application/grpc"))
 
-    def cancel(self, calls: range) -> None:
-        for index in calls:
-            self._h2.reset_stream(2 * index + 1)
+    def cancel(self, streams: Sequence[int]) -> None:
+        for stream in streams:
+            self._h2.reset_stream(stream)
         self.writer.write(self._h2.data_to_send())
 
     async def read(self, calls: int, min_bytes: int) -> None:
@@ -254,12 +254,13 @@ async def test_in_process_reads_wait_until_their_client_reads(
         (connection,) = ports.client.connections
         backpressure = connection.calls.backpressure
         await until(lambda: backpressure.is_saturated, "its responses are unread")
+        waiting = backpressure.deferred_calls
+        await until(lambda: len(waiting) > calls // 4, "further calls wait")
         await settle(member, ports)
-        assert len(backpressure.deferred_calls) > calls // 4
-        cancelled = range(calls - calls // 8, calls)
-        waiting = len(backpressure.deferred_calls) - len(cancelled)
+        assert len(waiting) > calls // 4
+        cancelled = list(waiting)[::4]
         client.cancel(cancelled)
-        await until(lambda: len(backpressure.deferred_calls) <= waiting, "they are cancelled")
+        await until(lambda: waiting.keys().isdisjoint(cancelled), "they are cancelled")
         await client.read(calls - len(cancelled), VALUE_BYTES)
         client.writer.close()
         await until(lambda: not ports.memory.reserved_bytes, "the memory is released")
