@@ -169,7 +169,8 @@ class PeerTransport:
         protocol_factory = with_optional_tls(
             self._acceptor.create_connection, secure, plain, self._limits.hello_timeout
         )
-        listener = Listener(host, port, protocol_factory, fd_quota)
+        # Peers are few, and a flood that is accepted faster would displace their handshakes.
+        listener = Listener(host, port, protocol_factory, fd_quota, max_accepts=lambda: 1)
         await listener.start()
         self._listeners.append(listener)
 

@@ -425,6 +425,7 @@ async def _serve_at(
         protocols=protocols,
         fd_quota=fd_quota,
         bound=(sockets or {}).get(address),
+        max_accepts=tls.clients.max_accepts if secure and tls.clients else None,
     )
 
 

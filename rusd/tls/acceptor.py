@@ -34,6 +34,8 @@ class HandshakeLimits:
     """
     max_pending: int = 1024
     """Maximum concurrent handshakes. Beyond this, the oldest one is aborted."""
+    stall_timeout: float = 2.0
+    """Seconds for which new connections wait for the oldest handshake, if many are pending."""
 
 
 class TlsAcceptor:
@@ -57,6 +59,8 @@ class TlsAcceptor:
         self._log = log
         self._limits = limits
         self._pending_handshakes: dict[TlsTransport, asyncio.TimerHandle] = {}
+        self._progressed_at = 0.0
+        """When the oldest handshake last completed, or few were pending, in the loop's time."""
         # A signature takes up to a few milliseconds, and hundreds of clients may connect at the
         # same time.
         self._scheduler = RoundRobinScheduler(self._schedule_run)
@@ -81,6 +85,19 @@ class TlsAcceptor:
                 scheduler=self._scheduler,
             ),
         )
+
+    def max_accepts(self) -> int:
+        """Returns how many connections a listener may accept now.
+
+        Accepting faster than handshakes complete would abort those of honest clients. So only
+        stalled handshakes let the pending ones exceed half of their limit.
+        """
+        now = asyncio.get_running_loop().time()
+        room = self._limits.max_pending // 2 - len(self._pending_handshakes)
+        if room > 0:
+            self._progressed_at = now
+            return 1 if self._scheduler.has_backlog else room
+        return 1 if now - self._progressed_at > self._limits.stall_timeout else 0
 
     def _schedule_run(self) -> None:
         if not self._is_run_scheduled:
@@ -140,6 +157,8 @@ class TlsAcceptor:
             self._accept(factory, transport)
 
     def _accept(self, factory: _ProtocolFactory, transport: TlsTransport) -> None:
+        if transport is next(iter(self._pending_handshakes), None):
+            self._progressed_at = asyncio.get_running_loop().time()
         timer = self._pending_handshakes.pop(transport, None)
         if timer is not None:
             timer.cancel()

@@ -10,9 +10,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from time import monotonic
-from typing import Any, Final, cast
+from typing import Final, cast
 
+from rusd.runtime.sockets import for_event_loop
 from rusd.runtime.syscalls import restore_socket_mode
+from rusd.runtime.tasks import BackgroundTasks
 from rusd.wire.address import is_unix_socket_path, join_host_port
 
 ProtocolFactory = Callable[[], asyncio.Protocol]
@@ -25,24 +27,19 @@ _LISTEN_BACKLOG: Final = 65_535
 """Maximum connections that the kernel queues until they are accepted. It lowers this to
 `net.core.somaxconn`, which is etcd's backlog.
 """
-_FD_POLL_INTERVAL_S: Final = 0.1
-"""How often a listener that stopped accepting for lack of file descriptors checks whether some are
-free again.
+_MAX_ACCEPTS_PER_ITERATION: Final = 32
+"""Setting up this many connections takes about 3 ms. The event loop's own servers accept one per
+iteration, which is 200 a second on a busy member.
 """
+_POLL_INTERVAL_S: Final = 0.1
+"""How often a listener that has stopped accepting checks whether it can resume."""
+_OUT_OF_RESOURCES: Final = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 _TLS_HANDSHAKE_RECORD_TYPE: Final = 0x16
 """The first byte of a TLS connection: the record type (RFC 8446, section 5.1)."""
 _TCP_KEEPALIVE_OPTIONS: Final = {"TCP_KEEPIDLE": 30, "TCP_KEEPINTVL": 30, "TCP_KEEPCNT": 9}
 """TCP keepalive socket options, with etcd's values: idle seconds, seconds between probes, and probe
 count. With them, the connection of a client whose machine has vanished is closed after five
 minutes.
-"""
-
-_KEEP_SOCKET_FILE_OPTIONS: Final[dict[str, Any]] = (
-    {"cleanup_socket": False} if sys.version_info >= (3, 13) else {}
-)
-"""Arguments for `create_unix_server` that keep asyncio (Python 3.13 and later) from deleting the
-Unix socket file when the server closes. A listener closes its asyncio server to pause accepting,
-and needs the file to resume.
 """
 
 
@@ -77,27 +74,24 @@ class Listener:
         protocol_factory: ProtocolFactory,
         fd_quota: FdQuota | None = None,
         bound: socket.socket | None = None,
+        max_accepts: Callable[[], int] | None = None,
     ) -> None:
         """Binds `host`, which is an IP address or a Unix socket path. Port 0 picks a free port.
 
         If `bound` is given, it must already listen on that address, and is duplicated instead.
-        Raises OSError if the address cannot be bound.
+        `max_accepts` returns how many connections the protocol can take now. The others wait in the
+        kernel's queue. Raises OSError if the address cannot be bound.
         """
         self._protocol_factory = protocol_factory
         self._fd_quota = fd_quota or FdQuota()
         self._unix_path = host if is_unix_socket_path(host) else ""
         bind = partial(_bind_unix, host) if self._unix_path else partial(bind_tcp, host, port)
         self._socket = bind() if bound is None else bound.dup()
-        """The listening socket. The event loop gets duplicates, and this one stays open so that
-        connections queue up while accepting is paused.
-        """
-        self._server: asyncio.Server | None = None
-        self._resume_task: asyncio.Task[None] | None = None
-        self._pause_timer: asyncio.Handle | None = None
-        """While accepting is paused for lack of file descriptors, the pending callback that pauses
-        the listener or checks whether it can resume. None otherwise.
-        """
-        self._paused_since = 0.0
+        self._socket.setblocking(False)  # noqa: FBT003
+        self._max_accepts = max_accepts or (lambda: _MAX_ACCEPTS_PER_ITERATION)
+        self._loop = asyncio.get_running_loop()
+        self._setups = BackgroundTasks()
+        self._poll_timer: asyncio.TimerHandle | None = None
 
     @property
     def address(self) -> tuple[str, int]:
@@ -109,79 +103,70 @@ class Listener:
 
     async def start(self) -> None:
         """Starts accepting connections, including those already in the backlog."""
-        loop = asyncio.get_running_loop()
-        # asyncio's own loop accepts up to `backlog` connections before it does anything else.
-        server: asyncio.Server
-        if self._unix_path:
-            server = await loop.create_unix_server(
-                self._on_accept, sock=self._socket.dup(), backlog=1, **_KEEP_SOCKET_FILE_OPTIONS
-            )
-        else:
-            server = await loop.create_server(self._on_accept, sock=self._socket.dup(), backlog=1)
-        if self._socket.fileno() < 0:
-            server.close()
-            return
-        self._socket.listen(_LISTEN_BACKLOG)
-        self._server = server
+        self._resume()
 
     def close(self) -> None:
         """Stops accepting connections. Established connections stay open."""
-        if self._unix_path and self._socket.fileno() >= 0:
+        if self._socket.fileno() < 0:
+            return
+        if self._unix_path:
             with suppress(OSError):
                 os.unlink(self._unix_path)
+        if self._poll_timer is not None:
+            self._poll_timer.cancel()
+        self._loop.remove_reader(self._socket.fileno())
         self._socket.close()
-        if self._pause_timer is not None:
-            self._pause_timer.cancel()
-        if self._server is not None:
-            self._server.close()
 
-    def _on_accept(self) -> asyncio.Protocol:
-        if self._pause_timer is None and not self._has_free_fds(1):
-            # Pause in a later callback, because the event loop is still using the socket.
-            self._pause_timer = asyncio.get_running_loop().call_soon(self._pause)
-        return self._protocol_factory()
+    def _resume(self) -> None:
+        self._loop.add_reader(self._socket.fileno(), self._accept)
 
-    def _has_free_fds(self, count: int) -> bool:
-        """Returns whether `count` more file descriptors fit in the quota."""
-        probes: list[int] = []
+    def _pause(self, poll: Callable[[], None]) -> None:
+        self._loop.remove_reader(self._socket.fileno())
+        self._poll_timer = self._loop.call_later(_POLL_INTERVAL_S, poll)
+
+    def _accept(self) -> None:
+        count = min(self._max_accepts(), _MAX_ACCEPTS_PER_ITERATION)
+        if not count:
+            self._pause(self._resume)
+        for _ in range(count):
+            try:
+                accepted, _ = self._socket.accept()
+            except (BlockingIOError, ConnectionAbortedError):
+                return
+            except OSError as error:
+                if error.errno not in _OUT_OF_RESOURCES:
+                    raise  # the event loop logs it, and calls again for the next connection
+            else:
+                self._setups.start(self._set_up(accepted))
+                if self._has_free_fd():
+                    continue
+            self._fd_quota.on_exhausted()
+            self._pause(partial(self._poll_free_fds, monotonic()))
+            return
+
+    async def _set_up(self, accepted: socket.socket) -> None:
+        if self._socket.fileno() < 0:
+            accepted.close()  # its server has already dealt with all connections that it knows
+            return
+        protocol = self._protocol_factory()  # if it fails, `accepted` still owns the descriptor
+        await self._loop.connect_accepted_socket(lambda: protocol, for_event_loop(accepted))
+
+    def _has_free_fd(self) -> bool:
+        """Returns whether another file descriptor fits in the quota."""
         try:
-            for _ in range(count):
-                probes.append(os.dup(self._socket.fileno()))
+            probe = os.dup(self._socket.fileno())
         except OSError:
             return False
-        finally:
-            for probe in probes:
-                os.close(probe)
-        return probes[-1] < self._fd_quota.fd_ceiling
+        os.close(probe)
+        return probe < self._fd_quota.fd_ceiling
 
-    def _pause(self) -> None:
-        if self._server is not None:
-            self._server.close()
-            self._server = None
-        self._paused_since = monotonic()
-        self._fd_quota.on_exhausted()
-        self._schedule_poll()
-
-    def _schedule_poll(self) -> None:
-        self._pause_timer = asyncio.get_running_loop().call_later(
-            _FD_POLL_INTERVAL_S, self._poll_free_fds
-        )
-
-    def _poll_free_fds(self) -> None:
+    def _poll_free_fds(self, paused_since: float) -> None:
         now = monotonic()
-        self._fd_quota.paused_seconds += now - self._paused_since
-        self._paused_since = now
-        if self._has_free_fds(2):  # one is for the loop's duplicate
-            self._resume_task = asyncio.get_running_loop().create_task(self._resume())
+        self._fd_quota.paused_seconds += now - paused_since
+        if self._has_free_fd():
+            self._resume()
         else:
-            self._schedule_poll()
-
-    async def _resume(self) -> None:
-        self._pause_timer = None
-        try:
-            await self.start()
-        except OSError:  # the last descriptors were taken in the meantime
-            self._schedule_poll()
+            self._pause(partial(self._poll_free_fds, now))
 
 
 def bind_tcp(host: str, port: int) -> socket.socket:

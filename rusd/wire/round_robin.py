@@ -43,6 +43,11 @@ class RoundRobinScheduler:
         self._fair_queue: FairQueue[Schedulable] | None = None
         """The same items, during a backlog of over `_MAX_BURST_SLICES`."""
 
+    @property
+    def has_backlog(self) -> bool:
+        """Whether any work is queued."""
+        return bool(self._items)
+
     def has_time(self) -> bool:
         """Returns whether this event loop iteration's time slice has time left, so that new work
         may run immediately. If not, the caller must `enqueue` the work.

@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from enum import Flag, auto
 from functools import partial
@@ -104,17 +104,19 @@ class Server:
         protocols: ListenerProtocols = ListenerProtocols.ALL,
         fd_quota: FdQuota | None = None,
         bound: socket | None = None,
+        max_accepts: Callable[[], int] | None = None,
     ) -> None:
         """Starts listening on an address. Port 0 picks a free port.
 
         With `secure`, connections must use TLS, unless `plain` also allows plaintext. `bound` is an
-        already listening socket to use. Raises OSError if the address cannot be bound.
+        already listening socket to use, and `max_accepts` is as for `Listener`. Raises OSError if
+        the address cannot be bound.
         """
         protocol_factory: ProtocolFactory = partial(_ProtocolSniffer, self, protocols)
         protocol_factory = with_optional_tls(
             protocol_factory, secure, plain, self.limits.tls_handshake_timeout
         )
-        listener = Listener(host, port, protocol_factory, fd_quota, bound)
+        listener = Listener(host, port, protocol_factory, fd_quota, bound, max_accepts)
         await listener.start()
         self._listeners.append(listener)
         if self._timeout_check_timer is None:
@@ -192,6 +194,11 @@ class Server:
         self._timeout_check_timer = self._deadline_timer = None
 
     # --- called by connections ---------------------------------------------------------------
+
+    @property
+    def is_memory_tight(self) -> bool:
+        """Whether streamed responses must stop queueing."""
+        return self.dispatcher.memory.is_tight
 
     def add_sniffer(self, sniffer: "_ProtocolSniffer") -> None:
         """Tracks a new connection whose protocol has not been detected yet."""

@@ -11,11 +11,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import uvloop
 
 from rusd.config.url import parse_url
 from rusd.runtime.syscalls import private_files
 from rusd.wire.listener import FdQuota, Listener, ProtocolFactory, bind_tcp, with_optional_tls
-from tests.support.files import count_readable
 from tests.support.inprocess_member import until
 from tests.support.node.virtual_time import in_virtual_time
 from tests.support.wire.memory_socket import MemorySocket
@@ -207,36 +207,51 @@ async def test_listener_counts_each_pause_until_it_is_closed(
 
 
 @pytest.mark.medium
-def test_listener_pauses_at_the_descriptor_limit_and_retries_a_failed_resume() -> None:
-    async def poll_without_descriptors() -> None:
-        before_s = quota.paused_seconds
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
+def test_listener_pauses_at_the_descriptor_limit_and_loses_no_connection(run: Any) -> None:
+    async def serve() -> None:
+        quota = FdQuota()
+        listener = Listener("127.0.0.1", 0, lambda: Echo(b"x"), quota)
+        reader, writer = await asyncio.open_connection(*listener.address)
+        await listener.start()
         limits = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
         try:
+            await until(lambda: quota.paused_seconds)
+            before_s = quota.paused_seconds
             await until(lambda: quota.paused_seconds > before_s)
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, limits)
-
-    async def serve() -> None:
-        with bind_tcp("127.0.0.1", 0) as bound:
-            listener = Listener("127.0.0.1", 0, lambda: Echo(b"x"), quota, bound)
-            await listener.start()
-            socket.create_connection(listener.address).close()
-            assert count_readable([bound], 20)
-            while count_readable([bound], 0):  # ends before the protocol is created
-                await asyncio.sleep(0)
-        await poll_without_descriptors()
-        polled_s = quota.paused_seconds
-        while quota.paused_seconds == polled_s:  # ends between a poll and the task that it starts
-            await asyncio.sleep(0)
-        await poll_without_descriptors()
-        reader, writer = await asyncio.open_connection(*listener.address)
         assert await asyncio.wait_for(reader.read(1), 20) == b"x"
         writer.close()
         listener.close()
 
-    quota = FdQuota()
-    asyncio.run(serve())  # uvloop creates the protocol in the callback that accepts
+    run(serve())
+
+
+async def test_listener_accepts_as_many_per_iteration_as_its_protocol_can_take() -> None:
+    allowances = [0, 1, 0, 20]
+    accepted: list[Echo] = []
+
+    def create_protocol() -> Echo:
+        accepted.append(Echo(b""))
+        return accepted[-1]
+
+    def max_accepts() -> int:
+        return allowances.pop(0) if allowances else 0
+
+    listener = Listener("127.0.0.1", 0, create_protocol, max_accepts=max_accepts)
+    clients = [await asyncio.open_connection(*listener.address) for _ in range(30)]
+    await listener.start()
+    await until(lambda: len(accepted) >= 21, "two iterations have accepted connections")
+    assert len(accepted) == 21
+    allowances.append(100)
+    for reader, writer in clients:
+        writer.write(b"x")
+        assert await reader.read(1) == b"x"
+    listener.close()
+    for _, writer in clients:
+        writer.close()
 
 
 def test_port_can_be_bound_again_while_its_connections_linger() -> None:
