@@ -25,6 +25,7 @@ from rusd.pb.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 from rusd.statemachine.authorizer import READ
 from rusd.wire.grpc import Status
 from rusd.wire.limits import STREAM_OVERHEAD_BYTES
+from rusd.wire.memory_budget import UNRESERVED_BYTES, MemoryUnavailableError, Reservation
 from rusd.wire.refusals import Limit
 from rusd.wire.service import ServerStream
 
@@ -154,6 +155,8 @@ class WatchStream:
         self._auth_store = service.authenticator.store
         self._watchers_by_id: dict[int, Watcher] = {}
         self._memory = service.memory
+        self._reservation: Reservation | None = None
+        """The memory for a large chunk of events, from when it is requested until it is used."""
         self.watcher_bytes = 0
         self._next_watch_id = 0
         self._progress_requested_at_revision: int | None = None
@@ -209,6 +212,7 @@ class WatchStream:
 
     def _remove_all_watchers(self) -> None:
         self._progress_requested_at_revision = None
+        self._release_reservation()
         self._service.streams.discard(self)
         watchers = self._watchers_by_id
         self._watchers_by_id = {}
@@ -330,11 +334,43 @@ class WatchStream:
 
     @property
     def congested(self) -> bool:
-        """Whether the client has too much unread data, or all clients have, to be sent more."""
-        if self._memory.is_exhausted:
-            self._memory.pause(self, self.writable)
-            return True
-        return self._stream.congested
+        """Whether the client has too much unread data to be sent more."""
+        if not self._stream.congested:
+            return False
+        self._release_reservation()  # it must not depend on the client
+        return True
+
+    @property
+    def awaits_memory(self) -> bool:
+        """Whether a large chunk of events waits in the memory budget."""
+        return self._reservation is not None and self._reservation.waiter is not None
+
+    def accepts(self, chunk: EventChunk, /) -> bool:
+        """Returns whether `chunk` may be sent now. Like a response, it needs room in the memory
+        budget only if it is large.
+        """
+        size = len(chunk.events)
+        return not self.congested and (size <= UNRESERVED_BYTES or self._has_memory(size))
+
+    def _has_memory(self, size: int) -> bool:
+        """Returns whether `size` bytes fit the budget. If not, `writable` is called later."""
+        if self.awaits_memory:
+            return False
+        if self._reservation is None:
+            remote, user = self.client
+            self._reservation = Reservation(self._memory, (user, remote))
+        try:
+            self._reservation.take(size)
+        except MemoryUnavailableError:
+            self._reservation.wait(self.writable)
+            return False
+        self._release_reservation()  # from here on, the connection's buffers count
+        return True
+
+    def _release_reservation(self) -> None:
+        if self._reservation is not None:
+            self._reservation.release()
+            self._reservation = None
 
     def multicast(self, watchers: list[Watcher], chunk: EventChunk, /) -> None:
         """Sends the same events to several watchers."""
@@ -388,6 +424,8 @@ class WatchStream:
         """Responds to the client's pending progress request, if any, now that the stream's watchers
         may have caught up.
         """
+        if not self._hub.has_unsynced(self):
+            self._release_reservation()
         self._respond_to_progress_request()
 
     def notify_progress(self) -> Iterator[None]:

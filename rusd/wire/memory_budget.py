@@ -3,10 +3,10 @@
 Large allocations are reserved first. Small ones, and the connections' buffers, are only measured
 now and then, so that an ordinary call pays nothing (decision 0022). As the budget fills up:
 
-1. Reservations wait, in fair order. Nothing waits while it holds one. Smaller ones overtake within
+1. Streams stop queueing: each pauses until its client has read what it was sent.
+2. Reservations wait, in fair order. Nothing waits while it holds one. Smaller ones overtake within
    a headroom that the others cannot use, so neither kind can block the other.
-2. Streams pause: first those of connections with a backlog, and then all.
-3. If stalled clients hold the memory that is missing, their connections are closed, largest first.
+3. If slow clients hold the memory that is missing, their connections are closed, largest first.
 4. Far beyond the budget, which only unreserved allocations can cause, any connection is closed.
 """
 
@@ -20,7 +20,7 @@ from rusd.runtime.syscalls import trim_heap
 from rusd.wire.refusals import Limit, Refusals
 
 UNRESERVED_BYTES: Final = 32 << 10
-"""A response up to this size needs no reservation, and so never waits for memory."""
+"""A response or a chunk of events up to this size needs no reservation, and so never waits."""
 
 _MEASUREMENTS_PER_BUDGET: Final = 16
 """The connections are measured whenever they have buffered 1/N of the budget."""
@@ -49,6 +49,10 @@ class MemoryConsumer(Protocol):
     @property
     def buffered_bytes(self) -> int:
         """Approximate bytes of memory that the connection uses."""
+
+    @property
+    def has_unread_responses(self) -> bool:
+        """Whether some of `buffered_bytes` wait for the client to read them."""
 
     @property
     def transferred_bytes(self) -> int:
@@ -191,6 +195,8 @@ class _Progress:
         self._held = held
         self._transferred = transferred
         self.slow_checks = 0
+        self.unread_checks = 0
+        """How many of the latest checks in a row found unread responses."""
 
     def check(self, held: int, transferred: int) -> "_Progress":
         """Returns the state after another check."""
@@ -217,9 +223,9 @@ class MemoryBudget:
         self.reserved_request_bytes = 0
         """The total of `Reservation.cover_request`."""
         self.is_tight = False
-        """Whether over half is used, so that a connection with a backlog may buffer no more."""
+        """Whether over half is used, so that a stream with unsent data may queue no more."""
         self.is_exhausted = False
-        """Whether all is used, so that every stream must pause. Reservations never cause it."""
+        """Whether all is used. Reservations never cause it."""
         self.is_contended = False
         """Whether work may be waiting, so that `on_usage_changed` must be called."""
         self._measured_bytes = self._unmeasured_bytes = 0
@@ -228,7 +234,6 @@ class MemoryBudget:
         """The same waiters, as a heap."""
         self._overtakers: list[_Overtaker] = []
         self._overtaker_bytes = 0
-        self._paused_streams: dict[object, Callable[[], None]] = {}
         self._is_recheck_scheduled = False
         self._next_trim_at = 0.0
         self._progress: dict[MemoryConsumer, _Progress] = {}
@@ -278,10 +283,6 @@ class MemoryBudget:
         self.is_contended = True
         self.on_usage_changed()
 
-    def pause(self, stream: object, resume: Callable[[], None]) -> None:
-        """Calls `resume`, once for each `stream`, when `is_exhausted` has become false."""
-        self._paused_streams[stream] = resume
-
     def record_buffered(self, size: int) -> None:
         """Records that a connection has buffered `size` more bytes, or with 0, has sent some."""
         self._unmeasured_bytes += size
@@ -324,14 +325,9 @@ class MemoryBudget:
         excess = self.used_bytes - self._granted_bytes * 5 // 4
         if excess > 0:
             self._close_largest(self._holdings(), excess, Limit.MEMORY)
-        if not self.is_exhausted:
-            paused = self._paused_streams
-            self._paused_streams = {}
-            for resume in paused.values():
-                self._loop.call_soon(resume)
         self._admit_in_order()
         self._admit_smallest()
-        self.is_contended = bool(self.is_exhausted or self._paused_streams or self.waiting_count)
+        self.is_contended = self.is_exhausted or self.waiting_count > 0
 
     def _admit_in_order(self) -> None:
         """Ignores the overtakers' memory, so that they cannot delay the first waiter."""
@@ -381,6 +377,7 @@ class MemoryBudget:
         if self.used_bytes <= self.capacity_bytes // 8:
             return
         slow: list[tuple[int, MemoryConsumer]] = []
+        not_reading: list[tuple[int, MemoryConsumer]] = []
         for held, connection in self._holdings():
             progress = previous.get(connection) or _Progress(0, 0)
             progress = progress.check(held, connection.transferred_bytes)
@@ -389,6 +386,10 @@ class MemoryBudget:
             has_backlog = connection.buffered_bytes >= _MIN_SLOW_BUFFER_BYTES
             if has_backlog and progress.slow_checks == _SLOW_CHECKS:
                 slow.append((held, connection))
+            is_unread = connection.has_unread_responses
+            progress.unread_checks = progress.unread_checks + 1 if is_unread else 0
+            if progress.unread_checks >= _SLOW_CHECKS:
+                not_reading.append((held, connection))
         allowed = self.capacity_bytes
         if self.waiting_count:
             first = self._waiters.peek()
@@ -397,7 +398,12 @@ class MemoryBudget:
             if first.checks_as_first > _MAX_CHECKS_TO_DRAIN:
                 # Prompt clients have drained by now. Other traffic can disguise a stalled call.
                 slow = self._holdings()
-        self._close_largest(slow, sum(held for held, _ in slow) - allowed, Limit.SLOW_CLIENT)
+        if 0 < self.used_bytes - allowed <= sum(held for held, _ in not_reading):
+            # They are what is in the way, whereas the other slow connections may just be idle.
+            wanted = self.used_bytes + sum(waiter.size for waiter in self._waiters_by_size)
+            self._close_largest(not_reading, wanted - self.max_reservation_bytes, Limit.SLOW_CLIENT)
+        else:
+            self._close_largest(slow, sum(held for held, _ in slow) - allowed, Limit.SLOW_CLIENT)
 
     def _holdings(self) -> list[tuple[int, MemoryConsumer]]:
         """Returns the bytes that closing each connection would free."""

@@ -65,7 +65,6 @@ _MAX_MULTICAST_BYTES: Final = 1024
 
 Backpressure is checked only once for up to `watchers_per_step` copies, so the chunk must be small.
 """
-_IS_CONGESTED: Final = attrgetter("congested")
 _GET_NEXT_REVISION: Final = attrgetter("next_revision")
 
 
@@ -77,6 +76,18 @@ class WatchSink(Protocol):
         """Whether the watch stream is under backpressure and accepts no more events.
 
         The stream calls `WatchHub.on_writable` when it accepts events again.
+        """
+
+    @property
+    def awaits_memory(self) -> bool:
+        """Whether the stream waits for the memory for a chunk that it did not accept.
+
+        It calls `WatchHub.on_writable` when it has that, and accepts small chunks meanwhile.
+        """
+
+    def accepts(self, chunk: EventChunk, /) -> bool:
+        """Returns whether `chunk` may be sent now. If not, the stream is `congested`, or it
+        `awaits_memory`.
         """
 
     def deliver(self, watcher: "Watcher", chunk: EventChunk, /) -> None:
@@ -104,6 +115,11 @@ class WatchSink(Protocol):
         It is also called when a delivery that the stream awaits with
         `WatchHub.notify_after_broadcast` has finished.
         """
+
+
+def _is_paused(sink: WatchSink) -> bool:
+    """Returns whether a stream's catch-up must wait for `WatchHub.on_writable`."""
+    return sink.congested or sink.awaits_memory
 
 
 @dataclass(slots=True, eq=False)
@@ -200,7 +216,7 @@ class WatchHub:
         seconds. Until then they may have waited for this member, which does not make them slow.
         """
         self._catch_up_queue: CatchUpQueue[WatchSink, Watcher] = CatchUpQueue(
-            _IS_CONGESTED, lambda sink: len(self._unsynced.get(sink, ()))
+            _is_paused, lambda sink: len(self._unsynced.get(sink, ()))
         )
         """The unsynced watchers, except those that are being served."""
         self._is_catching_up = False
@@ -269,7 +285,7 @@ class WatchHub:
             # Between its water marks, a stream is neither congested nor reported as writable.
             is_congested = sink.congested or self._catch_up_queue.awaits_writable(sink)
             is_draining = self._congested_by_catch_up_at.get(sink, slow_before) > slow_before
-            is_stuck = is_congested and not is_draining
+            is_stuck = is_congested and not is_draining and not sink.awaits_memory
             for watcher in watchers:
                 since = watcher.unsynced_at
                 is_up_to_date = since is not None and (since > slow_before or not is_stuck)
@@ -541,7 +557,7 @@ class WatchHub:
                 continue
             sink = watcher.sink
             for chunk in chunks:
-                if sink.congested:
+                if not sink.accepts(chunk):
                     self._mark_unsynced(batch.first_revision, [watcher])
                     break
                 sink.deliver(watcher, chunk)
@@ -718,7 +734,7 @@ class WatchHub:
                 assert batch.first_revision <= revision <= batch.last_revision
                 if len(watchers) > 1:
                     yield from batch.index_by_key()
-                while pending and not sink.congested:
+                while pending and not _is_paused(sink):
                     watcher = pending[0]
                     if watcher.next_revision == _REMOVED_REVISION:
                         pass
@@ -754,7 +770,7 @@ class WatchHub:
         if watcher.next_revision == _REMOVED_REVISION:
             return
         for chunk in chunks:
-            if watcher.sink.congested:
+            if not watcher.sink.accepts(chunk):
                 return
             # As in etcd, the header of a catch-up response has the revision being caught up to, so
             # header revisions never decrease. Clients resume after the last event.

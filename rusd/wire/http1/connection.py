@@ -35,6 +35,10 @@ class Http1ConnectionOwner(Protocol):
         """Callback for reporting newly buffered bytes to the memory budget."""
 
     @property
+    def is_memory_tight(self) -> bool:
+        """Whether streamed responses must stop queueing."""
+
+    @property
     def refusals(self) -> Refusals:
         """Where a request that meets a limit is reported."""
 
@@ -236,6 +240,7 @@ class Http1Connection(asyncio.Protocol):
         self._timeout_started_at = monotonic()
         self._bytes_received_and_written = 0
         self._is_processing = self._scheduled = False
+        self._must_drain = False
         self._closing = False
         self._saw_eof = False
         """Whether the client has half-closed the connection."""
@@ -257,9 +262,16 @@ class Http1Connection(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)
         self.secure = transport.get_extra_info("ssl_object") is not None
         self.remote = remote_address(transport)
-        limits = self.limits
-        self._transport.set_write_buffer_limits(limits.stream_high_water, limits.stream_low_water)
+        self._limit_write_buffer()
         self._owner.add_connection(self)
+
+    def _limit_write_buffer(self) -> None:
+        """Sets the transport's water marks. While memory is tight, any unsent byte pauses."""
+        self._must_drain = self._owner.is_memory_tight
+        if self._transport is not None:
+            limits = self.limits
+            marks = limits.stream_high_water, limits.stream_low_water
+            self._transport.set_write_buffer_limits(*((0, 0) if self._must_drain else marks))
 
     def connection_lost(self, _exc: Exception | None) -> None:
         self._transport = None
@@ -463,7 +475,11 @@ class Http1Connection(asyncio.Protocol):
         """Whether a response must wait. After a failed write, the transport discards data without
         pausing, and reports the loss only in a later event loop iteration.
         """
-        return self.write_paused or self._transport is None or self._transport.is_closing()
+        if self._transport is None or self._transport.is_closing():
+            return True
+        if self._must_drain != self._owner.is_memory_tight:
+            self._limit_write_buffer()
+        return self.write_paused
 
     def write(self, data: bytes) -> None:
         """Writes response bytes, unless the connection is closed."""
@@ -515,6 +531,10 @@ class Http1Connection(asyncio.Protocol):
         if self._upgraded is not None:
             request_bytes += self._upgraded.buffered_bytes
         return len(self._unparsed_input) + self._parser.pending_bytes + request_bytes + unsent
+
+    @property
+    def has_unread_responses(self) -> bool:
+        return self._transport is not None and self._transport.get_write_buffer_size() > 0
 
     @property
     def transferred_bytes(self) -> int:

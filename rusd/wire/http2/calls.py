@@ -157,9 +157,9 @@ class CallTable:
         self.outbound = outbound = OutboundFlow(
             mark_dirty, self._send_trailers, limits.max_send_bytes_per_iteration, on_buffered
         )
-        self._memory = dispatcher.memory
+        self.memory = dispatcher.memory
         self.stats = dispatcher.stats
-        self.inbound = inbound = InboundFlow(outbound, limits, self._memory, on_buffered)
+        self.inbound = inbound = InboundFlow(outbound, limits, self.memory, on_buffered)
         self.streams = streams = StreamTable(limits)
         self.backpressure = BackpressureQueue(streams, inbound, outbound, limits)
         self.has_too_many_abandoned_calls = False
@@ -331,7 +331,7 @@ class CallTable:
         if size > _USUAL_HEADER_LIST_BYTES:
             self._large_header_bytes = max(self._large_header_bytes, _HEADER_EXPANSION * size)
             self._large_header_count = min(self._large_header_count, len(self._calls)) + 1
-            self._memory.record_buffered(_HEADER_EXPANSION * size)
+            self.memory.record_buffered(_HEADER_EXPANSION * size)
 
     def start_call(
         self, stream_id: int, route: RouteResult, now: float, *, end_stream: bool
@@ -829,7 +829,7 @@ class CallTable:
     def is_over_share(self) -> bool:
         """Whether memory is tight and this connection has a backlog, so that its streams pause."""
         return (
-            self._memory.is_tight
+            self.memory.is_tight
             and self.outbound.queued_bytes_excluding_largest > self.limits.stream_high_water
         )
 
@@ -841,12 +841,12 @@ class CallTable:
 
     def notify_writable(self) -> None:
         """Calls `StreamHandler.writable` for each congested stream whose send queue has drained to
-        the low-water mark.
+        the low-water mark, or completely if it `must_drain`.
         """
         if self.is_over_share:
             return
         for stream in list(self.congested_streams):
-            if stream.send_queue.size <= self.limits.stream_low_water:
+            if stream.send_queue.size <= (0 if stream.must_drain else self.limits.stream_low_water):
                 del self.congested_streams[stream]
                 if stream.handler is not None:
                     self.invoke_handler(stream, stream.handler.writable)

@@ -641,6 +641,10 @@ class Http2Connection:
         return len(self._buffer) + header_bytes + self.calls.buffered_bytes
 
     @property
+    def has_unread_responses(self) -> bool:
+        return self._outbound_flow.queued_bytes + self.calls.unsent_bytes > 0
+
+    @property
     def bytes_received(self) -> int:
         return self._inbound_flow.window.received
 

@@ -282,15 +282,23 @@ class Stream(OpenCall):
         return self.handler is not None and self.reader.has_message and not self.is_backpressured
 
     @property
+    def must_drain(self) -> bool:
+        """Whether any queued byte congests the stream. A queue only saves time, so it must neither
+        take scarce memory nor keep the client's requests waiting.
+        """
+        return self.delivery_postponed or self.connection.memory.is_tight
+
+    @property
     def congested(self) -> bool:
-        """Whether more than `stream_high_water` bytes are queued on this stream or, while memory is
-        tight, on its whole connection. If so, the handler's `writable` is called once they have
-        drained.
+        """Whether the stream's send queue is full or, while memory is tight, its whole connection
+        has a backlog. If so, the handler's `writable` is called once that has drained.
 
         The transport's buffer does not count, because other calls can keep it full indefinitely.
         """
         calls = self.connection
-        if self.send_queue.size <= calls.limits.stream_high_water and not calls.is_over_share:
+        size = self.send_queue.size
+        has_room = not size or (size <= calls.limits.stream_high_water and not self.must_drain)
+        if has_room and not calls.is_over_share:
             return False
         self.connection.mark_congested(self)
         return True

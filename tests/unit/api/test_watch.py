@@ -27,7 +27,7 @@ from rusd.pb.rpc_pb2 import (
 )
 from rusd.statemachine.entry import RequestKind
 from rusd.wire.grpc import Code
-from rusd.wire.memory_budget import Reservation
+from rusd.wire.memory_budget import UNRESERVED_BYTES, Reservation
 from rusd.wire.refusals import Limit
 from tests.support.api.fakes import RecordedStream, only_stream
 from tests.support.inprocess_member import CLUSTER_ID, MEMBER_ID, RunningMember, running, until
@@ -227,16 +227,47 @@ async def test_watchers_and_keys_take_memory_from_transfers_and_return_it(tmp_pa
         assert memory.capacity_bytes == 1_100_000
 
 
-async def test_events_wait_while_memory_is_exhausted(tmp_path: Path) -> None:
+async def wait_for_memory(harness: WatchServiceHarness) -> Reservation:
+    """Exhausts the budget, and lets a large event of the watcher 0 wait. Returns the cause."""
+    harness.create(key=b"large")
+    harness.create(key=b"small")
+    await harness.responses(2)
+    hog = Reservation(harness.service.memory, ("", "hog"))
+    hog.resize(harness.service.memory.capacity_bytes + 1)
+    await harness.put(b"large", bytes(UNRESERVED_BYTES))
+    await until(lambda: harness.service.memory.waiting_count, "the event waits")
+    return hog
+
+
+async def test_only_large_events_wait_while_memory_is_exhausted(tmp_path: Path) -> None:
     async with watch_service(tmp_path) as harness:
-        harness.create(key=b"k")
-        await harness.response()
-        hog = Reservation(harness.service.memory, ("", "hog"))
-        hog.resize(harness.service.memory.capacity_bytes + 1)
-        await harness.put(b"k")
-        assert not harness.client.sent
+        hog = await wait_for_memory(harness)
+        await harness.put(b"small", bytes(UNRESERVED_BYTES - 100))
+        assert summarize(await harness.response()) == (1, [(Event.PUT, b"small", 3)])
         hog.release()
-        assert len((await harness.response()).events) == 1
+        assert summarize(await harness.response()) == (0, [(Event.PUT, b"large", 2)])
+        assert not harness.service.memory.reserved_bytes
+
+
+@pytest.mark.parametrize("is_granted", [False, True])
+@pytest.mark.parametrize("change", ["cancel", "close", "congest"])
+async def test_event_that_is_no_longer_due_keeps_no_memory(
+    tmp_path: Path, change: str, *, is_granted: bool
+) -> None:
+    async with watch_service(tmp_path) as harness:
+        memory = harness.service.memory
+        hog = await wait_for_memory(harness)
+        hog.release()
+        if is_granted:
+            memory._recheck()
+            assert memory.reserved_bytes
+        if change == "cancel":
+            harness.send(cancel_request={"watch_id": 0})
+        elif change == "close":
+            harness.stream.closed()
+        else:
+            harness.client.congested = True
+        await until(lambda: not memory.waiting_count + memory.reserved_bytes, "it is released")
 
 
 @pytest.mark.parametrize("is_one_revision", [False, True])

@@ -245,7 +245,8 @@ async def test_puts_that_keep_values_take_bounded_memory_and_reach_watchers(
     member: StateMachine, in_transactions: bool
 ) -> None:
     hub = WatchHub(member.keyspace)
-    sink = Mock(congested=False)
+    sink = Mock(congested=False, awaits_memory=False)
+    sink.accepts.return_value = True
     sink.deliver.return_value = None  # compiled code checks the type
     sink.on_caught_up.return_value = None
     hub.add(Watcher(1, WatchFilter(b"k", b"l"), member.keyspace.revision + 1, sink))

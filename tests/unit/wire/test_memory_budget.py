@@ -74,6 +74,7 @@ class Consumer:
     peer: str
     buffered_bytes: int
     transferred_bytes: int = 0
+    has_unread_responses: bool = False
 
     def abort(self) -> None:
         self.buffered_bytes = 0
@@ -97,12 +98,11 @@ async def test_shrinking_the_budget_closes_no_connection() -> None:
     granted = Reservation(budget, ("a", ""))
     granted.take(60 * MIB)
     budget.resize(20 * MIB)
-    resumed: list[int] = []
-    budget.pause(client, lambda: resumed.append(client.buffered_bytes))
+    waiter = waiting(budget, "b", MIB)
     budget._recheck()
     granted.release()
-    await until(lambda: resumed, "the stream is resumed")
-    assert resumed == [MIB]
+    await until(lambda: waiter.size_bytes, "the waiter is admitted")
+    assert client.buffered_bytes == MIB
     client.buffered_bytes = 30 * MIB
     budget.record_buffered(29 * MIB)
     await until(lambda: not client.buffered_bytes, "the smaller budget is enforced")
@@ -203,10 +203,8 @@ async def test_overtaker_that_restarts_counts_in_full_when_its_turn_comes() -> N
         read.wait(lambda: None)
     slow.buffered_bytes = 0
     for _ in reads:
-        rechecked = asyncio.Event()
-        budget.pause(client, rechecked.set)
         budget.on_usage_changed()
-        await until(rechecked.is_set, "the budget admits what fits")
+        await until(lambda: not budget._is_recheck_scheduled, "the budget admits what fits")
         assert budget.reserved_bytes == 80 * MIB
     assert client.buffered_bytes, "the connection stays open"
 
@@ -354,22 +352,23 @@ async def test_queued_requests_count_once_and_never_exhaust_the_budget() -> None
 
 @pytest.mark.parametrize("used_mib", [50, 51, 100, 101, 125, 126])
 @in_virtual_time
-async def test_budget_pauses_streams_before_it_closes_the_largest_connection(used_mib: int) -> None:
+async def test_work_waits_before_the_budget_closes_the_largest_connection(
+    used_mib: int,
+) -> None:
     budget = new_budget()
     small, large = Consumer("small", MIB), Consumer("large", (used_mib - 1) * MIB)
     budget.connections = small, large
     budget.record_buffered(used_mib * MIB)
     assert (budget.is_tight, budget.is_exhausted) == (used_mib > 50, used_mib > 100)
-    resumed: list[bool] = []
-    budget.pause(small, lambda: resumed.append(budget.is_exhausted))
+    waiter = waiting(budget, "a", 40 * MIB)
     await asyncio.sleep(1)
     assert (small.buffered_bytes, large.buffered_bytes == 0) == (MIB, used_mib > 125)
     assert budget.refusals.counts[Limit.MEMORY] == (used_mib > 125)
-    for size in (0, 110, 0):
-        large.buffered_bytes = size * MIB
-        budget.check_slow_clients()
-        await asyncio.sleep(1)
-    assert resumed == [False]
+    assert not waiter.size_bytes or used_mib > 125
+    large.buffered_bytes = 0
+    budget.check_slow_clients()
+    await asyncio.sleep(1)
+    assert (waiter.size_bytes, budget.is_exhausted) == (40 * MIB, False)
 
 
 @pytest.mark.parametrize(
@@ -485,13 +484,53 @@ async def test_heap_is_trimmed_ten_times_a_second_while_memory_is_tight(
 
 
 @in_virtual_time
-async def test_stream_that_pauses_long_after_the_budget_has_shrunk_is_resumed() -> None:
+async def test_work_that_waits_long_after_the_budget_has_shrunk_is_resumed() -> None:
     budget = new_budget()
     (hog := Reservation(budget, ("", ""))).take(40 * MIB)
     budget.resize(30 * MIB)
     assert budget.is_exhausted
     await asyncio.sleep(1)
-    resumed = asyncio.Event()
-    budget.pause(hog, resumed.set)
+    waiter = waiting(budget, "a", MIB)
     hog.release()
-    await resumed.wait()
+    await asyncio.sleep(1)
+    assert waiter.size_bytes == MIB
+
+
+@pytest.mark.parametrize(
+    ("frozen_count", "waiter_count", "left"),
+    [(80, 0, 80), (80, 1, 70), (80, 30, 41), (80, 90, 0), (95, 0, 71)],
+)
+async def test_slow_readers_are_closed_until_everybody_else_has_room(
+    frozen_count: int, waiter_count: int, left: int
+) -> None:
+    """The waiters must fit into 13/16 of the budget beside the busy and the idle client."""
+    budget = new_budget()
+    busy = Consumer("busy", 5 * MIB, has_unread_responses=True)
+    idle = Consumer("idle", 5 * MIB)
+    frozen = [Consumer(f"{n}", MIB, has_unread_responses=True) for n in range(frozen_count)]
+    budget.connections = [busy, idle, *frozen]
+    budget.check_slow_clients()
+    for _ in range(waiter_count):
+        waiting(budget, "a", MIB)
+    for second in range(15):
+        assert second == 14 or all(each.buffered_bytes for each in frozen)
+        busy.transferred_bytes += MIB
+        idle.has_unread_responses = second != 10  # its events are in transit at most checks
+        budget.check_slow_clients()
+        if budget.refusals.counts[Limit.SLOW_CLIENT]:
+            break
+    assert sum(each.buffered_bytes for each in frozen) == left * MIB
+    assert busy.buffered_bytes == idle.buffered_bytes == 5 * MIB
+
+
+async def test_small_slow_reader_is_not_closed_for_memory_that_prompt_ones_hold() -> None:
+    budget = new_budget()
+    prompt = Consumer("prompt", 70 * MIB, has_unread_responses=True)
+    slow = Consumer("slow", 6 * MIB, has_unread_responses=True)
+    budget.connections = prompt, slow
+    budget.check_slow_clients()
+    waiting(budget, "a", 30 * MIB)
+    for _ in range(20):
+        prompt.transferred_bytes += 10 * MIB
+        budget.check_slow_clients()
+    assert not budget.refusals.counts[Limit.SLOW_CLIENT]

@@ -69,12 +69,16 @@ class RecordingSink:
 
     def __init__(self) -> None:
         self.capacity = 1_000_000
+        self.awaits_memory = False
         self.received: dict[Watcher, list[tuple[int, Event]]] = {}
         self.compacted_at: dict[Watcher, int] = {}
 
     @property
     def congested(self) -> bool:
         return self.capacity <= 0
+
+    def accepts(self, _chunk: EventChunk, /) -> bool:
+        return not self.congested
 
     def deliver(self, watcher: Watcher, chunk: EventChunk, /) -> None:
         assert not self.congested
@@ -126,6 +130,7 @@ class CheckingStream:
     def __init__(self, scenario: "WatchScenario") -> None:
         self.scenario = scenario
         self.capacity = 20
+        self.awaits_memory = False
         self.missing: dict[Watcher, deque[Change]] = {}
         self.header_revisions: dict[Watcher, int] = {}
         self.event_revisions: dict[Watcher, int] = {}
@@ -135,6 +140,9 @@ class CheckingStream:
     @property
     def congested(self) -> bool:
         return self.capacity <= 0
+
+    def accepts(self, _chunk: EventChunk, /) -> bool:
+        return not self.congested
 
     def deliver(self, watcher: Watcher, chunk: EventChunk, /) -> None:
         assert not self.congested
