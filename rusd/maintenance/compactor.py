@@ -16,12 +16,16 @@ from rusd.runtime.histogram import Histogram, exponential_buckets
 from rusd.runtime.log import Logger
 
 _WATCHER_POLL_INTERVAL_S: Final = 0.02
+_MAX_WATCHER_WAIT_S: Final = 20.0
+"""How long watchers that have fallen behind may delay a compaction. It outlasts a wait for the
+memory of slow clients, which are closed after 15 s.
+"""
 
 
 class Compactor:
     """Runs physical compaction: after each Compact request, deletes the compacted revisions from
-    the backend in batches, with a pause between them. It first lets up-to-date watchers get
-    their events.
+    the backend in batches, with a pause between them. It first gives up-to-date watchers a
+    limited time to get their events.
 
     If it reads corrupt data, it reports that to `Keyspace.report_read_error` and is suspended until
     `restart`. The member keeps running, because its exit could cost the cluster its quorum.
@@ -116,7 +120,11 @@ class Compactor:
     def _batches(self) -> Iterator[float]:
         """Runs one physical compaction, and yields the seconds to pause between its steps."""
         revision = self._keyspace.compacted_revision
+        deadline = self._loop.time() + _MAX_WATCHER_WAIT_S
         while self._watchers.needs_events_up_to(revision):
+            # A broadcast is awaited in any case: it reads rows, and no client can stall it.
+            if self._loop.time() > deadline and self._watchers.synced_revision >= revision:
+                break
             yield _WATCHER_POLL_INTERVAL_S
         for events in compact_physically(self._keyspace, self._batch_limit, revision):
             yield self._pause_per_event_s * events

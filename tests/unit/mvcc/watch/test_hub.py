@@ -78,7 +78,7 @@ class RecordingSink:
         return self.capacity <= 0
 
     def accepts(self, _chunk: EventChunk, /) -> bool:
-        return not self.congested
+        return not (self.congested or self.awaits_memory)
 
     def deliver(self, watcher: Watcher, chunk: EventChunk, /) -> None:
         assert not self.congested
@@ -944,6 +944,30 @@ async def test_slow_watcher_does_not_hold_back_a_compaction(
         await until(lambda: not site.hub.unsynced_count, "the watcher is served")
         assert len(sink.received.get(site.watcher, ())) == (2 if is_cached else 0)
         assert bool(sink.compacted_at) != is_cached
+
+
+@pytest.mark.parametrize("is_in_time", [True, False])
+async def test_watcher_that_waits_for_the_member_delays_a_compaction_for_a_limited_time(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_in_time: bool
+) -> None:
+    monkeypatch.setattr(
+        "rusd.maintenance.compactor._MAX_WATCHER_WAIT_S", 1000 if is_in_time else -1
+    )
+    with closing(open_harness(tmp_path)) as harness:
+        sink = RecordingSink()
+        sink.awaits_memory = True
+        site = CompactingHub(harness, sink)
+        site.write_and_compact(*BULK_DELETES)
+        await until(lambda: site.hub.synced_revision == 34, "the broadcasts")
+        site.clock.now += 60
+        assert site.hub.needs_events_up_to(34)
+        if not is_in_time:
+            await until(site.is_compacted, "the compaction")
+        sink.awaits_memory = False
+        site.hub.on_writable(sink)
+        await until(lambda: site.is_compacted() and not site.hub.unsynced_count, "it is served")
+        assert len(sink.received.get(site.watcher, ())) == (31 if is_in_time else 0)
+        assert sink.compacted_at == ({} if is_in_time else {site.watcher: 34})
 
 
 @pytest.mark.parametrize("keeps_reading", [True, False])
