@@ -23,6 +23,7 @@ from rusd.tls.reload import FileReloader
 from rusd.tls.transport import TlsTransport
 from rusd.tls.verify import PeerCertVerifier
 from rusd.wire import round_robin
+from rusd.wire.listener import Listener
 from tests.support.files import count_readable
 from tests.support.gc_cycles import find_cyclic_garbage
 from tests.support.heap import allocated_bytes
@@ -320,6 +321,31 @@ async def test_acceptor_evicts_oldest_handshakes_at_limit(
         assert not silent[-1][0].at_eof()
         for _, writer in silent:
             writer.close()
+
+
+@pytest.mark.parametrize("silent_count", [0, 30])
+async def test_fleet_beyond_the_handshake_limit_waits_only_for_handshakes_that_advance(
+    certs: CertificateDirectory, logs: CapturedLog, silent_count: int
+) -> None:
+    stall_timeout = 0.0 if silent_count else 10 * TIMEOUT_S
+    limits = HandshakeLimits(10 * TIMEOUT_S, max_pending=10, stall_timeout=stall_timeout)
+    tls = TlsListener(certs.client_config(), logs, limits, Echo)
+    factory = tls.acceptor.wrap(tls.create_protocol)
+    listener = Listener("127.0.0.1", 0, factory, max_accepts=tls.acceptor.max_accepts)
+    fleet_size = 1 if silent_count else 30
+    clients = [
+        await asyncio.open_connection(*listener.address) for _ in range(silent_count + fleet_size)
+    ]
+    await listener.start()
+    context = client_context(certs)
+    for _, writer in clients[silent_count:]:
+        await asyncio.wait_for(writer.start_tls(context, server_hostname="localhost"), TIMEOUT_S)
+    await until(lambda: len(tls.accepted) == fleet_size, "the whole fleet is connected")
+    assert bool(logs.entries("warn")) == bool(silent_count)
+    listener.close()
+    tls.acceptor.stop()
+    for _, writer in clients:
+        writer.close()
 
 
 async def test_acceptor_reloads_certificate_and_ca_for_new_handshakes(

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 import pytest
 
 from rusd.wire.http import HttpExchange, HttpRequest, HttpResponse
+from rusd.wire.memory_budget import Reservation
 from rusd.wire.refusals import Limit
 from rusd.wire.server import ServerLimits
 from tests.support.files import count_readable
@@ -76,6 +77,33 @@ def test_100_continue_is_sent_before_body(raw: socket.socket) -> None:
     )
     assert raw.recv(100) == b"HTTP/1.1 100 Continue\r\n\r\n"
     assert round_trip(raw, b"ok").endswith(b"POST /  ok")
+
+
+def test_streamed_response_stops_queueing_while_memory_is_tight() -> None:
+    exchanges: queue.Queue[HttpExchange] = queue.Queue()
+
+    def fill() -> int:
+        """Writes until the response is congested. Returns the bytes that the member holds."""
+        while not exchange.congested:
+            exchange.write(bytes(1000))
+        (connection,) = running.server._connections
+        assert connection.has_unread_responses
+        return connection.buffered_bytes
+
+    def hog_memory(eighths: int) -> None:
+        hog.resize(running.server.dispatcher.memory.capacity_bytes * eighths // 8)
+
+    with serving(http=lambda _, each: exchanges.put(each)) as running, dial(running.port) as raw:
+        raw.sendall(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
+        exchange = exchanges.get(timeout=TIMEOUT_S)
+        running.run(lambda: exchange.begin(200, ()))
+        hog = Reservation(running.server.dispatcher.memory, ("", "hog"))
+        running.run(lambda: hog_memory(5))
+        assert running.run(fill) < 2000
+        while running.run(lambda: exchange.congested):
+            assert raw.recv(1 << 20)
+        running.run(lambda: hog_memory(0))
+        assert running.run(fill) > ServerLimits().stream_high_water
 
 
 POST = b"POST / HTTP/1.1\r\nHost: x\r\n"

@@ -100,6 +100,25 @@ async def test_stream_is_congested_between_its_water_marks() -> None:
     assert (await client.read(), client.events()) == (["DATA 1 1001"], ["writable"])
 
 
+@pytest.mark.parametrize("cause", ["memory is tight", "a request waits"])
+@in_virtual_time
+async def test_stream_drains_completely_while_its_queue_is_in_the_way(cause: str) -> None:
+    client = ScriptedClient(window=0, max_stream_backlog_bytes=100)
+    await client.send(headers(1, "Silent"))
+    (stream,) = client.service.streams
+    stream.send(bytes(995))
+    assert (stream.congested, client.events()) == (False, ["open"])
+    if cause == "memory is tight":
+        Reservation(client.memory, ("", "hog")).resize(client.memory.capacity_bytes * 3 // 4)
+    else:
+        await client.send(data(1, prefixed(b"x")))
+    assert stream.congested
+    await client.send(encode_window_update(1, 800))
+    assert (stream.congested, client.events()) == (True, [])
+    await client.send(encode_window_update(1, 200))
+    assert (stream.congested, client.events()[-1]) == (False, "writable")
+
+
 @in_virtual_time
 async def test_large_response_to_a_slow_reader_does_not_pause_another_stream() -> None:
     client = ScriptedClient(window=8 * MIB)
