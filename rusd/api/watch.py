@@ -159,10 +159,11 @@ class WatchStream:
         """The memory for a large chunk of events, from when it is requested until it is used."""
         self.watcher_bytes = 0
         self._next_watch_id = 0
-        self._progress_requested_at_revision: int | None = None
-        """The keyspace revision at the time of the client's pending progress request; None if no
-        request is pending.
+        self._progress_requests: list[int] = []
+        """The keyspace revisions at the oldest and the newest pending progress request. Waiting
+        only for the newest would starve a client that asks faster than events are delivered.
         """
+        self._last_created_at_revision = 0
         self._future_start_revisions: dict[int, int] = {}
         """Maps watch ID to start revision, for watchers that start at a revision this member had
         not reached when last checked. They must not get progress notifications yet.
@@ -193,7 +194,7 @@ class WatchStream:
                 self._cancel_watcher(request.cancel_request.watch_id)
             case "progress_request":
                 if not self._auth_store.enabled or self._user.user_name:
-                    self._progress_requested_at_revision = self._keyspace.revision
+                    self._progress_requests[1:] = [self._keyspace.revision]
                     self._respond_to_progress_request()
 
     def stop(self, status: Status) -> None:
@@ -211,7 +212,7 @@ class WatchStream:
         self._hub.on_writable(self)
 
     def _remove_all_watchers(self) -> None:
-        self._progress_requested_at_revision = None
+        self._progress_requests = []
         self._release_reservation()
         self._service.streams.discard(self)
         watchers = self._watchers_by_id
@@ -262,6 +263,7 @@ class WatchStream:
         self._watchers_by_id[watcher.id] = watcher
         if request.start_revision > self._hub.synced_revision:
             self._future_start_revisions[watcher.id] = request.start_revision
+        self._last_created_at_revision = self._keyspace.revision
         self._respond(WatchResponse(watch_id=watcher.id, created=True))
         self._hub.add(watcher)
         self._charge(_watcher_bytes(watcher))
@@ -295,8 +297,9 @@ class WatchStream:
         if watcher is None:
             return
         self._release(watcher)
-        self._hub.remove(watcher)
         self._respond(WatchResponse(watch_id=watch_id, canceled=True, cancel_reason=reason))
+        # Only now, because it may cause a progress response, which would skip the missed events.
+        self._hub.remove(watcher)
 
     def _release(self, watcher: Watcher) -> None:
         self._future_start_revisions.pop(watcher.id, None)
@@ -337,7 +340,8 @@ class WatchStream:
         """Whether the client has too much unread data to be sent more."""
         if not self._stream.congested:
             return False
-        self._release_reservation()  # it must not depend on the client
+        if not self.awaits_memory:
+            self._release_reservation()  # or a client that does not read would keep it
         return True
 
     @property
@@ -451,19 +455,31 @@ class WatchStream:
         """Responds to a pending progress request, once all watchers have received all earlier
         events.
         """
-        if self._progress_requested_at_revision is None or self._hub.has_unsynced(self):
+        requests = self._progress_requests
+        if not requests or self._hub.has_unsynced(self):
             return
-        synced_revision = self._hub.synced_revision
-        if synced_revision < self._progress_requested_at_revision or self._hub.is_broadcasting:
+        revision = self._hub.synced_revision
+        if revision >= requests[0] and not self._hub.is_broadcasting:
+            self._progress_requests = [each for each in requests if each > revision]
+            self._send_progress(revision)
+        if self._progress_requests:
             self._hub.notify_after_broadcast(self)
-            return
-        self._progress_requested_at_revision = None
-        self._drop_reached_start_revisions(synced_revision)
+
+    def _send_progress(self, revision: int) -> None:
+        """Reports that all events up to `revision` were sent, to no watcher that starts later."""
+        self._drop_reached_start_revisions(revision)
+        if revision < self._last_created_at_revision:
+            # The common response must wait for the new watchers, of which there may always be some.
+            older = [each for each in self.watchers if each.next_revision <= revision + 1]
+            older = [each for each in older if each.id not in self._future_start_revisions]
+            self._progress_requests = [self._keyspace.revision]
+            if older:
+                self.multicast(older, EventChunk(revision, b"", 0))
         # The response applies to all watchers. One may start at a later revision, for example after
         # its client moved to a lagging member, and the response would then be below what that
         # client has seen. etcd sends no response in that case.
-        if not self._future_start_revisions:
-            self._respond(WatchResponse(watch_id=_NO_WATCH_ID), synced_revision)
+        elif not self._future_start_revisions:
+            self._respond(WatchResponse(watch_id=_NO_WATCH_ID), revision)
 
     def _drop_reached_start_revisions(self, revision: int) -> None:
         """Removes the watchers that start at or before `revision` from `_future_start_revisions`,

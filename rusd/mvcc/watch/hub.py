@@ -12,8 +12,8 @@ gets fewer and larger messages. The next batch waits for the broadcast, so watch
 exceed its `_EncodingBudget` become unsynced instead.
 
 A watcher uses memory only for its own state. Its undelivered events stay in the backend. So
-physical compaction waits for the watchers that keep up (`WatchHub.needs_events_up_to`), and a
-watcher that has been synced is canceled only once its events are really gone.
+physical compaction waits a while for the watchers that keep up (`WatchHub.needs_events_up_to`), and
+a watcher that has been synced is canceled only once its events are really gone.
 """
 
 import asyncio
@@ -56,8 +56,9 @@ _MAX_GROUP_LOOKUPS: Final = 2000
 Beyond it, every watched range is checked instead, which can be done incrementally.
 """
 _DRAIN_TIMEOUT_S: Final = 2.0
-"""A watcher is slow if its stream is congested this long after the watcher was last synced, and
-after the catch-up first congested it. One large response congests any stream for a while.
+"""Compaction stops waiting for a watcher whose stream is congested this long after the watcher was
+last synced, and after the catch-up first congested it. One large response congests any stream for a
+while. The memory budget takes 15 s to find a client slow, which would outlast a `Compact` call.
 """
 
 _MAX_MULTICAST_BYTES: Final = 1024
@@ -213,7 +214,7 @@ class WatchHub:
         self._unsynced: dict[WatchSink, set[Watcher]] = {}
         self._congested_by_catch_up_at: dict[WatchSink, float] = {}
         """For the streams in `_unsynced`, when their catch-up first congested them, in monotonic
-        seconds. Until then they may have waited for this member, which does not make them slow.
+        seconds. Until then they may have waited for this member, which is not their fault.
         """
         self._catch_up_queue: CatchUpQueue[WatchSink, Watcher] = CatchUpQueue(
             _is_paused, lambda sink: len(self._unsynced.get(sink, ()))
@@ -275,20 +276,20 @@ class WatchHub:
         return oldest_revision(undispatched) - 1 if undispatched else self._keyspace.revision
 
     def needs_events_up_to(self, revision: int) -> bool:
-        """Returns whether an up-to-date watcher has yet to get an event up to `revision`. Slow
-        watchers do not count, and neither do those that are catching up for the first time.
+        """Returns whether an up-to-date watcher has yet to get an event up to `revision`. Those
+        of a stuck stream do not count, nor do those that are catching up for the first time.
         """
         if self.synced_revision < revision:
             return True
-        slow_before = self._now() - _DRAIN_TIMEOUT_S
+        stuck_before = self._now() - _DRAIN_TIMEOUT_S
         for sink, watchers in self._unsynced.items():
             # Between its water marks, a stream is neither congested nor reported as writable.
             is_congested = sink.congested or self._catch_up_queue.awaits_writable(sink)
-            is_draining = self._congested_by_catch_up_at.get(sink, slow_before) > slow_before
+            is_draining = self._congested_by_catch_up_at.get(sink, stuck_before) > stuck_before
             is_stuck = is_congested and not is_draining and not sink.awaits_memory
             for watcher in watchers:
                 since = watcher.unsynced_at
-                is_up_to_date = since is not None and (since > slow_before or not is_stuck)
+                is_up_to_date = since is not None and (since > stuck_before or not is_stuck)
                 if is_up_to_date and watcher.next_revision <= revision:
                     return True
         return False
@@ -363,6 +364,7 @@ class WatchHub:
             self._queued_txns = []
             self._queued_bytes = 0
             self._event_history.clear()
+            self._notify_broadcast_waiters()  # the awaited broadcast may never start
 
     def on_writable(self, sink: WatchSink) -> None:
         """Resumes sending missed events to the unsynced watchers of the watch stream `sink`, whose

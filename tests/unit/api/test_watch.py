@@ -124,6 +124,82 @@ async def test_progress_response_waits_for_pending_events(
         harness.client.sent.clear()
 
 
+@asynccontextmanager
+async def busy_watch_service(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[WatchServiceHarness]:
+    """Another stream makes each broadcast of the key "busy" last several event loop iterations."""
+    monkeypatch.setattr("rusd.runtime.steps.STEP_DURATION_S", 0.0)
+    monkeypatch.setattr("rusd.runtime.steps.ITERATION_BUDGET_S", 0.0)
+    environment = Environment(keyspace_limits=KeyspaceLimits(watchers_per_step=1))
+    async with watch_service(directory, environment=environment) as harness:
+        other = open_stream(harness.member, "other")
+        for _ in range(10):
+            other.create(key=b"busy")
+        yield harness
+        other.stream.closed()
+
+
+def write_busy_key(harness: WatchServiceHarness) -> None:
+    """Bypasses the log, so that a test can write in each event loop iteration."""
+    keyspace = harness.member.keyspace
+    keyspace.put(b"busy", b"v", 0)
+    keyspace.end_txn()
+    keyspace.write()
+    harness.watchers.notify()
+
+
+@pytest.mark.parametrize("creates_watchers", [False, True])
+async def test_progress_under_constant_writes_neither_starves_nor_precedes_a_watch(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, creates_watchers: bool
+) -> None:
+    async with busy_watch_service(tmp_path, monkeypatch) as harness:
+        harness.create(key=b"quiet")
+        positions: dict[int, int] = {}
+
+        def read() -> None:
+            for response in map(WatchResponse.FromString, harness.client.sent):
+                for watch_id in positions if response.watch_id == -1 else [response.watch_id]:
+                    assert response.header.revision >= positions.get(watch_id, 0)
+                    positions[watch_id] = response.header.revision
+            harness.client.sent.clear()
+
+        for _ in range(200):
+            write_busy_key(harness)
+            harness.request_progress()
+            if creates_watchers:
+                harness.create(key=b"quiet")
+            await asyncio.sleep(0)
+            read()
+        assert positions[0] > 100
+        await until(lambda: harness.watchers.synced_revision == 201, "the last broadcast")
+        last = WatchResponse.FromString(harness.client.sent[-1])
+        assert (last.watch_id, last.header.revision) == (-1, 201)
+        read()
+
+
+async def test_progress_request_is_answered_when_the_last_watcher_leaves(tmp_path: Path) -> None:
+    async with watch_service(tmp_path) as harness:
+        harness.create(key=b"a")
+        harness.member.keyspace.put(b"b", b"v", 0)
+        harness.member.keyspace.end_txn()
+        harness.request_progress()
+        harness.send(cancel_request={"watch_id": 0})
+        assert [each.watch_id for each in await harness.responses(3)] == [0, 0, -1]
+        harness.member.keyspace.write()
+
+
+async def test_lagging_watcher_is_canceled_before_progress_passes_it(tmp_path: Path) -> None:
+    async with watch_service(tmp_path) as harness:
+        await harness.put(b"a")
+        harness.client.congested = True
+        harness.create(key=b"a", start_revision=2)
+        harness.request_progress()
+        harness.send(cancel_request={"watch_id": 0})
+        found = [(each.watch_id, each.canceled) for each in await harness.responses(3)]
+        assert found == [(0, False), (0, True), (-1, False)]
+
+
 @pytest.mark.interpreted
 async def test_progress_notify_reaches_only_idle_watchers_that_requested_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
