@@ -320,11 +320,17 @@ class _RequestFeeder:
         """Whether no messages may be passed to the service: either more of the request body is
         being received or parsed, or the whole body has been delivered.
         """
+        self._is_writable_due = False
+
+    def on_writable(self) -> None:
+        """Passes on the waiting requests, and only then lets the service send again. Otherwise a
+        watch that is catching up would keep them waiting.
+        """
+        self._is_writable_due = True
+        self.resume()
 
     def resume(self) -> None:
-        """Continues to pass request messages to the service, for example after the client has read
-        pending responses.
-        """
+        """Continues to pass request messages to the service."""
         while self._scheduler.has_time():
             if not self.run_step():
                 return
@@ -337,6 +343,19 @@ class _RequestFeeder:
 
     def run_step(self) -> bool:
         """Passes one message to the service, and returns whether another is ready."""
+        has_next = self._pass_message()
+        if self._is_writable_due and not self._has_requests:
+            self._is_writable_due = False
+            self.stream.notify_writable()
+        return has_next
+
+    @property
+    def _has_requests(self) -> bool:
+        if isinstance(self._exchange, WebSocket) and not self._exchange.wants_input:
+            return True
+        return bool(self._body.messages) or not self._body.is_exhausted
+
+    def _pass_message(self) -> bool:
         stream = self.stream
         body = self._body
         if self._is_paused or stream.closed or stream.congested:
@@ -498,8 +517,7 @@ class _StreamResponder:
 
     def writable(self) -> None:
         if self._feeder is not None and not self.congested:
-            self._feeder.resume()  # first, or a busy watch would keep its cancellation waiting
-            self._feeder.stream.notify_writable()
+            self._feeder.on_writable()
 
     def _add_queued(self, size: int) -> None:
         self._reservation.resize(self._reservation.size_bytes + size)

@@ -377,6 +377,8 @@ async def test_streamed_requests_wait_while_their_client_does_not_read(
     assert exchange.listener is not None
     exchange.listener.writable()
     await until(lambda: "half_closed" in harness.events, "all are delivered")
+    assert harness.events[:3] == [b"", b"", b""], "they precede more responses"
+    await until(lambda: "writable" in harness.events, "the service may send again")
     exchange.listener.writable()
     assert [each for each in harness.events if each != "writable"] == [b"", b"", b"", "half_closed"]
     harness.streams[0].finish(Status(Code.OK))
