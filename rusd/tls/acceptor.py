@@ -61,6 +61,8 @@ class TlsAcceptor:
         self._pending_handshakes: dict[TlsTransport, asyncio.TimerHandle] = {}
         self._progressed_at = 0.0
         """When the oldest handshake last completed, or few were pending, in the loop's time."""
+        self._failure_surplus = 0
+        """How many more of the recent handshakes have failed than succeeded."""
         # A signature takes up to a few milliseconds, and hundreds of clients may connect at the
         # same time.
         self._scheduler = RoundRobinScheduler(self._schedule_run)
@@ -89,15 +91,18 @@ class TlsAcceptor:
     def max_accepts(self) -> int:
         """Returns how many connections a listener may accept now.
 
-        Accepting faster than handshakes complete would abort those of honest clients. So only
-        stalled handshakes let the pending ones exceed half of their limit.
+        Accepting faster than handshakes complete would abort those of honest clients. So the
+        pending ones stay within half of their limit, unless they stall or mostly fail: clients
+        without a certificate must not keep the others waiting.
         """
         now = asyncio.get_running_loop().time()
-        room = self._limits.max_pending // 2 - len(self._pending_handshakes)
+        half = self._limits.max_pending // 2
+        room = half - len(self._pending_handshakes)
         if room > 0:
             self._progressed_at = now
             return 1 if self._scheduler.has_backlog else room
-        return 1 if now - self._progressed_at > self._limits.stall_timeout else 0
+        is_stalled = now - self._progressed_at > self._limits.stall_timeout
+        return 1 if is_stalled or 2 * self._failure_surplus > half else 0
 
     def _schedule_run(self) -> None:
         if not self._is_run_scheduled:
@@ -162,6 +167,7 @@ class TlsAcceptor:
         timer = self._pending_handshakes.pop(transport, None)
         if timer is not None:
             timer.cancel()
+            self._failure_surplus = max(self._failure_surplus - 1, 0)
             if not transport.is_closing():
                 transport.open(factory())
 
@@ -170,6 +176,7 @@ class TlsAcceptor:
         if timer is None:
             return
         timer.cancel()
+        self._failure_surplus = min(self._failure_surplus + 1, self._limits.max_pending)
         transport.write(rejection)
         transport.close()
         now = asyncio.get_running_loop().time()

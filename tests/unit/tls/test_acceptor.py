@@ -323,11 +323,12 @@ async def test_acceptor_evicts_oldest_handshakes_at_limit(
             writer.close()
 
 
-@pytest.mark.parametrize("silent_count", [0, 30])
+@pytest.mark.parametrize("others", ["none", "stall", "fail and stall"])
 async def test_fleet_beyond_the_handshake_limit_waits_only_for_handshakes_that_advance(
-    certs: CertificateDirectory, logs: CapturedLog, silent_count: int
+    certs: CertificateDirectory, logs: CapturedLog, others: str
 ) -> None:
-    stall_timeout = 0.0 if silent_count else 10 * TIMEOUT_S
+    silent_count = 0 if others == "none" else 30
+    stall_timeout = 0.0 if others == "stall" else 10 * TIMEOUT_S
     limits = HandshakeLimits(10 * TIMEOUT_S, max_pending=10, stall_timeout=stall_timeout)
     tls = TlsListener(certs.client_config(), logs, limits, Echo)
     factory = tls.acceptor.wrap(tls.create_protocol)
@@ -336,6 +337,8 @@ async def test_fleet_beyond_the_handshake_limit_waits_only_for_handshakes_that_a
     clients = [
         await asyncio.open_connection(*listener.address) for _ in range(silent_count + fleet_size)
     ]
+    for _, writer in clients[: 5 if others == "fail and stall" else 0]:
+        writer.close()
     await listener.start()
     context = client_context(certs)
     for _, writer in clients[silent_count:]:
