@@ -264,7 +264,8 @@ def _draw_small_limits(rng: Random) -> MemberSettings:
         max_chunk_bytes=rng.choice((10, 1000)),
         max_prev_kv_bytes=rng.choice((100, 1 << 20)),
         max_recent_events_bytes=rng.choice((500, 5000, 1 << 20)),
-        history_batch_revisions=rng.choice((16, 512)),
+        history_batch_revisions=(batch_revisions := rng.choice((16, 512))),
+        loaded_batch_revisions=batch_revisions,
     )
     return replace(
         SHORT_LOG_SETTINGS,

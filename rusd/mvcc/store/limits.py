@@ -65,8 +65,10 @@ class KeyspaceLimits:
     max_recent_events_bytes: int = 16 << 20
     history_batch_revisions: int = 512
     """The number of revisions at which a batch of past events, kept for unsynced watchers to catch
-    up from, is full.
+    up from, is full. The newest batch is indexed again as it grows.
     """
+    loaded_batch_revisions: int = 4096
+    """The same for a batch from the backend. Each unsynced watcher takes a step for each batch."""
 
 
 KEYSPACE_LIMITS: Final = KeyspaceLimits()

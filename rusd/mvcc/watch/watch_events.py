@@ -31,10 +31,6 @@ _HISTORY_BATCH_BYTES: Final = 1 << 20
 A transaction is never split, so a batch may exceed it.
 """
 _MAX_LOADED_BATCHES: Final = 16
-_LOADED_REVISIONS_FACTOR: Final = 8
-"""How many times more revisions a batch from the backend may have than a recent one, which is
-indexed again as it grows. Each unsynced watcher takes a step for each batch.
-"""
 CHANGE_OVERHEAD_BYTES: Final = 200
 """The estimated Python object overhead per buffered event, which is added to the event's size for
 memory limits.
@@ -420,7 +416,7 @@ class EventHistory:
         return EventBatch(self._keyspace, first, last, transactions)
 
     def _load_batch(self, first: int, last: int) -> Steps[EventBatch]:
-        revisions = _LOADED_REVISIONS_FACTOR * self._limits.history_batch_revisions
+        revisions = self._limits.loaded_batch_revisions
         last = min(first - first % revisions + revisions - 1, last)
         transactions: list[InMemoryTxn] = []
         size = 0

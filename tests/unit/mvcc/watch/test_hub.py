@@ -50,7 +50,11 @@ _LIMITS = KeyspaceLimits(
 
 
 def open_harness(directory: Path, **limits: Any) -> KeyspaceHarness:
-    return KeyspaceHarness(directory, limits=replace(_LIMITS, **limits))
+    """Batches from the backend are as short as the recent ones."""
+    revisions = limits.get("history_batch_revisions", _LIMITS.history_batch_revisions)
+    return KeyspaceHarness(
+        directory, limits=replace(_LIMITS, loaded_batch_revisions=revisions, **limits)
+    )
 
 
 @pytest.fixture(autouse=True)

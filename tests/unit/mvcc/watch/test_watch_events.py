@@ -33,6 +33,7 @@ _LIMITS = KeyspaceLimits(
     max_prev_kv_bytes=600,
     max_recent_events_bytes=3 * _MIB,
     history_batch_revisions=3,
+    loaded_batch_revisions=3,
 )
 _WITH_PREV_KV = WatchFilter(b"", None, prev_kv=True)
 
