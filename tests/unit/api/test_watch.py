@@ -178,7 +178,7 @@ async def test_progress_under_constant_writes_neither_starves_nor_precedes_a_wat
         read()
 
 
-async def test_progress_request_is_answered_when_the_last_watcher_leaves(tmp_path: Path) -> None:
+async def test_progress_response_is_sent_when_the_last_watcher_leaves(tmp_path: Path) -> None:
     async with watch_service(tmp_path) as harness:
         harness.create(key=b"a")
         harness.member.keyspace.put(b"b", b"v", 0)
