@@ -20,6 +20,10 @@ from rusd.wire.round_robin import RoundRobinScheduler
 
 _ProtocolFactory = Callable[[], asyncio.Protocol]
 
+_MAX_QUEUED_HANDSHAKES: Final = 64
+"""How many handshakes may wait for CPU time before accepting pauses. Their timeout runs meanwhile,
+whereas a connection in the kernel's queue has none.
+"""
 _MAX_LOG_SUPPRESSION_ENTRIES: Final = 256
 _LOG_SUPPRESSION_S: Final = 60.0
 
@@ -97,10 +101,13 @@ class TlsAcceptor:
         """
         now = asyncio.get_running_loop().time()
         half = self._limits.max_pending // 2
-        room = half - len(self._pending_handshakes)
+        room = min(
+            half - len(self._pending_handshakes),
+            _MAX_QUEUED_HANDSHAKES - self._scheduler.queued_count,
+        )
         if room > 0:
             self._progressed_at = now
-            return 1 if self._scheduler.has_backlog else room
+            return room
         is_stalled = now - self._progressed_at > self._limits.stall_timeout
         return 1 if is_stalled or 2 * self._failure_surplus > half else 0
 

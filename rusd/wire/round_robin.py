@@ -44,9 +44,9 @@ class RoundRobinScheduler:
         """The same items, during a backlog of over `_MAX_BURST_SLICES`."""
 
     @property
-    def has_backlog(self) -> bool:
-        """Whether any work is queued."""
-        return bool(self._items)
+    def queued_count(self) -> int:
+        """The number of items that wait for their turn."""
+        return len(self._items)
 
     def has_time(self) -> bool:
         """Returns whether this event loop iteration's time slice has time left, so that new work
