@@ -28,7 +28,7 @@ from google.protobuf.message import Message
 
 from benchmarks.chart import render_latency_chart
 from benchmarks.machine import description
-from benchmarks.testbed import new_members, status_of
+from benchmarks.testbed import memory_environment, new_members, status_of
 from rusd.pb import rpc_pb2 as rpc
 from rusd.testing.process_cluster import ProcessCluster
 from tests.support.members import Member, rusd_command
@@ -238,11 +238,7 @@ def measure(
     with tempfile.TemporaryDirectory() as directory:
         members = new_members(command, Path(directory), (f"--quota-backend-bytes={8 << 30}",), 3)
         for member in members:
-            # etcd only warns of a variable that it does not know.
-            member.environment = {
-                "ETCD_MEMORY_LIMIT": str(_MEMORY_BYTES),
-                "GOMEMLIMIT": str(_MEMORY_BYTES * 9 // 10),
-            }
+            member.environment = memory_environment(_MEMORY_BYTES)
         with closing(ProcessCluster[Member](members)) as cluster:
             load_keys(cluster.start().leader(), b"data/", abuse.keys, abuse.value_bytes)
             leader = cluster.leader()

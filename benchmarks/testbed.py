@@ -47,6 +47,7 @@ class Sizes:
     watched_puts: Mapping[int, int] = field(
         default_factory=lambda: {1: 60_000, 100: 20_000, 1000: 5_000}
     )
+    resuming_clients: int = 2_000
     paced_puts: int = 6_000
     paced_seconds: float = 6.0
     objects: int = 20_000
@@ -71,6 +72,7 @@ SHORT = Sizes(
     pods=10,
     tool_requests=2_000,
     watched_puts={1: 4_000, 100: 500, 1000: 100},
+    resuming_clients=100,
     paced_puts=1_000,
     paced_seconds=0.5,
     objects=2_000,
@@ -92,6 +94,11 @@ def new_members(
     """Returns the members of a new cluster, not yet started."""
     names = [f"infra{number}" for number in range(1, count + 1)]
     return [Member(command, directory / name, flags, name=name) for name in names]
+
+
+def memory_environment(size_bytes: int) -> dict[str, str]:
+    """Returns the variables that tell either server its memory. etcd only warns of rusd's."""
+    return {"ETCD_MEMORY_LIMIT": str(size_bytes), "GOMEMLIMIT": str(size_bytes * 9 // 10)}
 
 
 def status_of(member: Member) -> rpc.StatusResponse:
