@@ -8,12 +8,13 @@ import random
 import shlex
 import subprocess
 import sys
+from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
 
 from rusd.runtime.fd_limit import raise_limit
 from tests.load.judge import Verdict, judge
-from tests.load.runner import etcd_server, run_workload, rusd_server
+from tests.load.runner import etcd_server, run_control, run_workload, rusd_server
 from tests.load.workload import draw_workload
 from tests.support.members import rusd_command
 from tests.support.overload import MIB
@@ -26,6 +27,7 @@ def main() -> int:
     add("--seeds", type=int, default=1, help="the number of seeds")
     add("--memory", type=int, nargs="+", default=[512], help="a member's MiB; several alternate")
     add("--effort", type=float, default=1.0, help="multiplies each seed's budget of time")
+    add("--all-healthy", action="store_true", help="leave out the clients that fail")
     add("--always-etcd", action="store_true", help="run etcd even if rusd passes")
     add("--rusd", type=shlex.split, default=rusd_command(), help="the command that starts rusd")
     args = parser.parse_args()
@@ -37,9 +39,11 @@ def main() -> int:
         memory_mib = args.memory[seed % len(args.memory)]
         size_bytes = memory_mib * MIB
         workload = draw_workload(seed, size_bytes, args.effort)
+        if args.all_healthy:
+            workload = replace(workload, failure=None)
         print(f"--seed {seed} --memory {memory_mib} --effort {args.effort}: {workload}", flush=True)
         run_rusd = partial(run_workload, rusd_server(args.rusd, size_bytes), workload)
-        run_etcd = cache(partial(run_workload, etcd_server(etcd, size_bytes), workload))
+        run_etcd = cache(partial(run_control, etcd_server(etcd, size_bytes), workload, size_bytes))
         verdict = judge(run_rusd, run_etcd, size_bytes)
         if args.always_etcd:
             run_etcd()

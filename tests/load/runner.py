@@ -10,7 +10,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import cache
 from pathlib import Path
 from typing import Final
@@ -168,11 +168,17 @@ def _create_members(
         yield member
 
 
+def _go_fields(values: Mapping[str, object]) -> dict[str, object]:
+    return {name.replace("_", ""): value for name, value in values.items()}
+
+
 def _run_clients(
     cluster: ProcessCluster[Member], workload: HonestWorkload, events: _EventHandler
-) -> dict[str, int]:
-    """Returns the clients' errors with their counts."""
-    work = {name.replace("_", ""): size for name, size in workload.sizes.items()}
+) -> tuple[dict[str, int], dict[str, float]]:
+    """Returns the clients' errors with their counts, and the longest waits of a healthy client."""
+    work = _go_fields(workload.sizes)
+    if workload.failure:
+        work["failure"] = _go_fields(asdict(workload.failure))
     kinds = {"protocol": workload.protocol, "restart": workload.restart, "shapes": workload.shapes}
     if isinstance(workload.scenario, TlsFleet):
         work["parallellists"] = workload.scenario.parallel_lists
@@ -195,8 +201,8 @@ def _run_clients(
         assert clients.stdout
         for line in clients.stdout:
             if line.startswith(b"{"):
-                errors: dict[str, int] = json.loads(line)
-                return errors
+                results = json.loads(line)
+                return results["Errors"] | events.errors, results["WaitsS"]
             reply = events.handle(line.decode().strip(), clients.pid)
             with suppress(BrokenPipeError):  # the clients have given up
                 os.write(clients.stdin.fileno(), f"{reply}\n".encode())
@@ -214,9 +220,10 @@ def run_workload(server: Server, workload: HonestWorkload, flags: Sequence[str] 
         with closing(cluster), _sampling_memory(cluster.members) as samples:
             cluster.start()
             try:
-                errors = _run_clients(cluster, workload, events) | events.errors
+                errors, waits_s = _run_clients(cluster, workload, events)
             except NotReadyError as error:
                 errors = {f"restart: {error}": 1}
+                waits_s = {}
             for member in cluster.members:
                 if not member.is_running:
                     errors[f"{member.name} exited: {member.log[-500:]}"] = 1
@@ -224,8 +231,29 @@ def run_workload(server: Server, workload: HonestWorkload, flags: Sequence[str] 
         f"  {server.name}: {time.monotonic() - started_at:.1f} s, {max(samples) // MIB} MiB "
         f"({events.steady_bytes // MIB} before the burst, {events.idle_bytes // MIB} after it)"
     )
+    if waits_s:
+        waits = (f"{name} {wait_s:.1f} s" for name, wait_s in waits_s.items())
+        print(f"    longest waits of a healthy client: {', '.join(waits)}")
     for name in sorted(events.unrecovered):
         print(f"  {name:>8} did not return to normal")
     for message, count in Counter(errors).most_common():
         print(f"  {count:8} {message}")
-    return Outcome(errors, max(samples), frozenset(events.unrecovered))
+    return Outcome(errors, max(samples), frozenset(events.unrecovered), waits_s)
+
+
+def run_control(
+    etcd: Server, workload: HonestWorkload, size_bytes: int, flags: Sequence[str] = ()
+) -> Outcome:
+    """Runs the workload on etcd, and if that fails, again without the clients that stall.
+
+    etcd buffers their events without a bound, which must not excuse harm to the healthy ones.
+    """
+    first = run_workload(etcd, workload, flags)
+    failure = workload.failure
+    if first.is_served(size_bytes) or failure is None or failure.kind == "reconnect":
+        return first
+    print("  without the stalled clients:")
+    healthy = replace(failure, clients=failure.clients - failure.failing, failing=0, lists=0)
+    second = run_workload(etcd, replace(workload, failure=healthy), flags)
+    waits_s = {name: max(s, first.waits_s.get(name, 0)) for name, s in second.waits_s.items()}
+    return replace(second, waits_s=waits_s)

@@ -43,6 +43,10 @@ _SHAPES: Final = ("puts", "create", "nested", "delete", *_SCANNING_SHAPES)
 _FOCUS_SHARE: Final = 0.8
 _MAX_SOCKETS: Final = 8000
 _STEPS: Final = 200
+FAILURE_KINDS: Final = ("freeze", "vanish", "reconnect")
+PROTOCOLS: Final = ("grpc", "json", "websocket")
+_FLEET_CPU_S: Final = 4.0
+"""The most that connecting the clients of a `ClientFailure` may cost."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +73,27 @@ class SlowFlushes:
 
 
 @dataclass(frozen=True, slots=True)
+class ClientFailure:
+    """Further clients of the first member each watch a key, and some fail as the burst starts."""
+
+    kind: str
+    """freeze: they stop reading. vanish: their packets are lost, so there is no FIN either.
+    reconnect: they all connect at once, and resume their watches from old revisions.
+    """
+    protocol: str
+    clients: int
+    failing: int
+    lists: int
+    """The failing clients whose last request lists the stored keys."""
+    versions: int
+    """Of each client's key, written beforehand."""
+    version_bytes: int
+    events: int
+    """Of a busy key after the failure. The stalled clients and a few healthy ones watch it."""
+    event_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
 class HonestWorkload:
     """What tests/support/etcd-3.7/load does, and the cluster that it runs on."""
 
@@ -84,6 +109,7 @@ class HonestWorkload:
     sizes: Mapping[str, int]
     """A value for each dimension in RANGES."""
     scenario: TlsFleet | CpuQuota | SlowFlushes | None = None
+    failure: ClientFailure | None = None
 
     def __str__(self) -> str:
         sizes = [f"{name}={size}" for name, size in self.sizes.items() if size != RANGES[name][0]]
@@ -91,6 +117,7 @@ class HonestWorkload:
             f"{self.protocol} members={self.members} restart={self.restart} "
             f"spinners={self.spinners} shapes={','.join(self.shapes)} {' '.join(sizes)}"
             + (f" {self.scenario}" if self.scenario else "")
+            + (f" {self.failure}" if self.failure else "")
         )
 
     @property
@@ -101,6 +128,7 @@ class HonestWorkload:
             n["calls"] * (n["key_bytes"] + n["value_bytes"])
             + n["txns"] * n["txn_ops"] * n["key_bytes"]
             + n["watched_keys"] * n["events"] * (n["key_bytes"] + n["event_bytes"])
+            + (self.failure.events * self.failure.event_bytes if self.failure else 0)
         )
 
     def share_of(self, seconds: float, memory_bytes: float) -> float:
@@ -155,17 +183,48 @@ def small_workload(**sizes: int) -> HonestWorkload:
 
 
 def draw_workload(seed: int, memory_bytes: int, effort: float = 1.0) -> HonestWorkload:
-    """Returns the workload of a seed. Any 17 consecutive seeds have each scenario once."""
+    """Returns the workload of a seed.
+
+    Any 17 consecutive seeds have each scenario once, and any 3 each kind of client failure.
+    """
     random = Random(seed)
     match seed % 17:
         case 13:
-            return _draw_tls_fleet(random, effort)
+            workload = _draw_tls_fleet(random, effort)
         case 15:
-            return _draw_cpu_quota(random, effort)
+            workload = _draw_cpu_quota(random, effort)
         case 16:
-            return _draw_slow_flushes(random, effort)
+            workload = _draw_slow_flushes(random, effort)
         case _:
-            return _draw_mixture(random, memory_bytes, effort)
+            workload = _draw_mixture(random, memory_bytes, effort)
+    kind = FAILURE_KINDS[seed % len(FAILURE_KINDS)]
+    return replace(workload, failure=_draw_failure(random, workload, kind, memory_bytes, effort))
+
+
+def _draw_failure(
+    random: Random, workload: HonestWorkload, kind: str, memory_bytes: int, effort: float
+) -> ClientFailure:
+    n = workload.sizes
+    has_tls = isinstance(workload.scenario, TlsFleet)
+    protocol = "grpc" if has_tls else random.choices(PROTOCOLS, (2, 1, 1))[0]
+    client_cpu_s = (1.5e-3 if protocol == "grpc" else 3e-3) + has_tls * 3e-3
+    client_cpu_s += 24e-3 if n["logins"] else 0
+    fleet_cpu_s = effort * _FLEET_CPU_S * random.triangular(0, 1, 1) / (1 + workload.spinners / 2)
+    clients = 2 + round(fleet_cpu_s / client_cpu_s)
+    failing = max(1, int(clients * random.triangular(0, 1, 1)))
+    events = round(10 ** random.uniform(1, 2.7))
+    event_bytes = random.randint(1_500_000, 3_000_000) // events
+    lists = 0
+    versions = 0
+    if kind == "reconnect":
+        versions = 1 + round(effort * random.uniform(20_000, 60_000) / max(clients, 500))
+    elif random.random() < 0.5:
+        list_bytes = n["keys"] * (n["key_bytes"] + n["stored_bytes"] + 500)  # with its objects
+        lists = min(failing, int(effort * memory_bytes / 8 / list_bytes))
+    version_bytes = random.randint(200, 800)
+    return ClientFailure(
+        kind, protocol, clients, failing, lists, versions, version_bytes, events, event_bytes
+    )
 
 
 def _draw_tls_fleet(random: Random, effort: float) -> HonestWorkload:
@@ -220,7 +279,7 @@ def _draw_mixture(random: Random, memory_bytes: int, effort: float) -> HonestWor
     restart += random.choice(("leader", "follower")[:members])
     workload = HonestWorkload(
         members=members,
-        protocol=random.choices(("grpc", "json", "websocket"), (6, 1, 1))[0],
+        protocol=random.choices(PROTOCOLS, (6, 1, 1))[0],
         restart=restart if random.random() < 0.25 else "none",
         spinners=random.choices((0, 1, 3), (8, 1, 1))[0],
         shapes=tuple(random.sample(_SHAPES, random.randint(1, 4))),

@@ -9,7 +9,6 @@ import (
 	"net"
 	"net/http"
 	"net/http/httptrace"
-	"os"
 	"path"
 	"sync/atomic"
 	"time"
@@ -34,22 +33,24 @@ var gatewayPaths = map[string]string{
 // gateway sends a client's calls to the JSON gateway instead of gRPC, so that the same code resumes
 // watchers, renews leases and refreshes tokens with every protocol.
 type gateway struct {
+	protocol  string
+	endpoints []string
 	http      http.Client
 	websocket websocket.Dialer
 	token     atomic.Value
 	watchIDs  atomic.Int64
 }
 
-func gatewayOptions(dial func(context.Context, string) (net.Conn, error)) []grpc.DialOption {
+func gatewayOptions(protocol string, endpoints []string, dial dialFunc) []grpc.DialOption {
 	dialTCP := func(ctx context.Context, _, address string) (net.Conn, error) { return dial(ctx, address) }
-	g := &gateway{}
+	g := &gateway{protocol: protocol, endpoints: endpoints}
 	g.http.Transport = &http.Transport{DialContext: dialTCP, MaxIdleConnsPerHost: 256}
 	g.websocket.NetDialContext = dialTCP
 	return []grpc.DialOption{grpc.WithChainUnaryInterceptor(g.call), grpc.WithChainStreamInterceptor(g.open)}
 }
 
-func gatewayURL(scheme, method string) string {
-	return scheme + "://" + os.Args[2+rand.Intn(len(os.Args)-2)] + "/v3/" + gatewayPaths[path.Base(method)]
+func (g *gateway) url(scheme, method string) string {
+	return scheme + "://" + g.endpoints[rand.Intn(len(g.endpoints))] + "/v3/" + gatewayPaths[path.Base(method)]
 }
 
 func unavailable(err error) error { return status.Error(codes.Unavailable, err.Error()) }
@@ -74,7 +75,7 @@ func (g *gateway) post(ctx context.Context, method string, message any) (io.Read
 	traced := httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
 		GotConn: func(info httptrace.GotConnInfo) { server.Addr = info.Conn.RemoteAddr() },
 	})
-	request, _ := http.NewRequestWithContext(traced, "POST", gatewayURL("http", method), bytes.NewReader(body))
+	request, _ := http.NewRequestWithContext(traced, "POST", g.url("http", method), bytes.NewReader(body))
 	request.Header = g.header()
 	response, err := g.http.Do(request)
 	if err != nil && isOldProcess(&server) {
@@ -123,8 +124,8 @@ type gatewayStream struct {
 func (g *gateway) open(ctx context.Context, _ *grpc.StreamDesc, _ *grpc.ClientConn, method string, _ grpc.Streamer, _ ...grpc.CallOption) (grpc.ClientStream, error) {
 	s := &gatewayStream{gateway: g, method: method, results: make(chan json.RawMessage)}
 	s.ctx, s.fail = context.WithCancelCause(ctx)
-	if work.Protocol == "websocket" {
-		socket, response, err := g.websocket.DialContext(ctx, gatewayURL("ws", method), g.header())
+	if g.protocol == "websocket" {
+		socket, response, err := g.websocket.DialContext(ctx, g.url("ws", method), g.header())
 		if err != nil && response != nil {
 			return nil, status.Error(codes.Unimplemented, "WebSocket handshake: "+response.Status)
 		} else if err != nil {

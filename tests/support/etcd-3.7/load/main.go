@@ -1,7 +1,7 @@
 // Runs one workload of tests/load with etcd's Go client: `load WORKLOAD_JSON ENDPOINT...`.
 //
 // When the runner must act, it prints the name of an event and waits for a line on standard input.
-// Its last line is a JSON object that counts the errors by message.
+// Its last line is a JSON object that counts the errors by message, and has the probes' waits.
 package main
 
 import (
@@ -25,6 +25,7 @@ var work struct {
 	StoredBytes, Txns, TxnOps, Readers, ReaderBytesPerS int
 	Watchers, WatchedKeys, Events, EventBytes           int
 	Leases, Logins, ParallelLists, GrantSpreadMs        int
+	Failure                                             *clientFailure
 }
 
 var (
@@ -36,6 +37,9 @@ func main() {
 	must("workload", json.Unmarshal([]byte(os.Args[1]), &work))
 	go watchProgress()
 	loadCertificates()
+	if os.Getenv(probeVariable) != "" {
+		runProbes()
+	}
 	admin := connect("", 0)
 	if work.Logins > 0 {
 		must("setup", errors.Join(errOf(admin.UserAdd(ctx, "root", password)), errOf(admin.RoleAdd(ctx, "root")),
@@ -54,6 +58,10 @@ func main() {
 		batch := puts("data/", i*perTxn, min(perTxn, work.Keys-i*perTxn), work.StoredBytes)
 		record("load", errOf(client(i).Txn(ctx).Then(batch...).Commit()))
 	})
+	var failure *fleet
+	if work.Failure != nil {
+		failure = newFleet(admin.Username)
+	}
 	var pending sync.WaitGroup
 	firstGrant := time.Now()
 	each(work.Leases, 256, func(i int) {
@@ -69,7 +77,10 @@ func main() {
 	normalLatency := measureLatency()
 	notifyRunner("steady")
 
-	// 2. Start everything else at once.
+	// 2. Start everything else at once. Clients fail after a restart, which would disconnect them.
+	if failure != nil && work.Restart == "none" {
+		failure.fail(&pending)
+	}
 	burst := func(count int, call func(int)) { pending.Go(func() { each(count, count, call) }) }
 	value := randomValue(work.ValueBytes)
 	burst(work.Calls, func(i int) {
@@ -95,11 +106,17 @@ func main() {
 		checkTerm(admin, term)
 		restartMember()
 		term = raftTerm(admin)
+		if failure != nil {
+			failure.fail(&pending)
+		}
 	}
 
 	// 3. Check that every watcher, every lease and the leader have lasted.
 	each(work.WatchedKeys, 256, publish)
 	pending.Wait()
+	if failure != nil {
+		failure.disconnect()
+	}
 	leased, err := admin.Get(ctx, "leased/", clientv3.WithPrefix(), clientv3.WithCountOnly())
 	if record("count", err) && leased.Count < int64(work.Leases) {
 		record("lease", errors.New("lost its key"))
@@ -211,29 +228,35 @@ func publish(i int) {
 	record("put", errOf(client(i).Put(ctx, key("watched/", i), randomValue(work.EventBytes))))
 }
 
-// watch creates a watcher, which is pending until it has received all events in order, or failed.
 func watch(client *clientv3.Client, i int, pending *sync.WaitGroup, options ...clientv3.OpOption) {
-	responses := client.Watch(ctx, key("watched/", i), append(options, clientv3.WithCreatedNotify())...)
+	follow(ctx, client, key("watched/", i), 0, work.Events, pending, options...)
+}
+
+// follow creates a watcher of a key's events after `version`. It is pending until it has received
+// them in order up to `lastVersion`, or failed.
+func follow(ctx context.Context, client *clientv3.Client, key string, version, lastVersion int, pending *sync.WaitGroup, options ...clientv3.OpOption) {
+	responses := client.Watch(ctx, key, append(options, clientv3.WithCreatedNotify())...)
 	pending.Add(1)
 	go func() {
 		done := sync.OnceFunc(pending.Done)
 		defer done()
-		version := int64(0)
 		for response := range responses {
-			if !record("watch", response.Err()) {
+			if ctx.Err() != nil || !record("watch", response.Err()) {
 				return
 			}
 			for _, event := range response.Events {
-				if version++; event.Kv.Version != version {
+				if version++; event.Kv.Version != int64(version) {
 					record("watch", errors.New("skipped or repeated an event"))
 					return
 				}
 			}
-			if version >= int64(work.Events) {
+			if version >= lastVersion {
 				done()
 			}
 		}
-		record("watch", errors.New("closed"))
+		if ctx.Err() == nil {
+			record("watch", errors.New("closed"))
+		}
 	}()
 }
 

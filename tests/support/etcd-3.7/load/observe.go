@@ -82,9 +82,15 @@ func must(what string, err error) {
 	}
 }
 
+// results is the program's last line.
+type results struct {
+	Errors map[string]int
+	WaitsS map[string]float64
+}
+
 func exit() {
 	mutex.Lock()
-	json.NewEncoder(os.Stdout).Encode(errorCounts)
+	json.NewEncoder(os.Stdout).Encode(results{errorCounts, longestWaitsS})
 	os.Exit(0)
 }
 
@@ -152,20 +158,23 @@ func observeCall(ctx context.Context, method string, request, response any, conn
 // observedStream records a stream that the server closes, which the client would reopen silently.
 type observedStream struct {
 	grpc.ClientStream
-	ctx    context.Context
-	name   string
-	server *peer.Peer // set when the stream ends
+	ctx, clientCtx context.Context
+	name           string
+	server         *peer.Peer // set when the stream ends
 }
 
-func observeStream(ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer, options ...grpc.CallOption) (grpc.ClientStream, error) {
-	server := new(peer.Peer)
-	stream, err := open(ctx, desc, conn, method, append(slices.Clip(options), grpc.Peer(server))...)
-	return observedStream{stream, ctx, path.Base(method) + " stream", server}, err
+// observeStreams observes a client's streams until its own context is cancelled.
+func observeStreams(clientCtx context.Context) grpc.StreamClientInterceptor {
+	return func(ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer, options ...grpc.CallOption) (grpc.ClientStream, error) {
+		server := new(peer.Peer)
+		stream, err := open(ctx, desc, conn, method, append(slices.Clip(options), grpc.Peer(server))...)
+		return observedStream{stream, ctx, clientCtx, path.Base(method) + " stream", server}, err
+	}
 }
 
 func (s observedStream) RecvMsg(message any) error {
 	err := s.ClientStream.RecvMsg(message)
-	if err != nil && s.ctx.Err() == nil && !isCausedByRestart(time.Now(), s.server, err) {
+	if err != nil && s.ctx.Err() == nil && s.clientCtx.Err() == nil && !isCausedByRestart(time.Now(), s.server, err) {
 		record(s.name, err)
 	}
 	return err
@@ -201,7 +210,13 @@ func loadCertificates() {
 
 // connect returns a client with its own connections. A `bytesPerS` of 0 means full speed.
 func connect(user string, bytesPerS int) *clientv3.Client {
-	dial := func(ctx context.Context, address string) (net.Conn, error) {
+	return newClient(ctx, user, work.Protocol, os.Args[2:], dialLink(bytesPerS))
+}
+
+type dialFunc = func(ctx context.Context, address string) (net.Conn, error)
+
+func dialLink(bytesPerS int) dialFunc {
+	return func(ctx context.Context, address string) (net.Conn, error) {
 		remote := process{address, time.Now().UnixNano()}
 		conn, err := new(net.Dialer).DialContext(ctx, "tcp", address)
 		if err != nil {
@@ -211,16 +226,19 @@ func connect(user string, bytesPerS int) *clientv3.Client {
 		}
 		return slowLink{processConn{conn, remote}, bytesPerS}, conn.(*net.TCPConn).SetReadBuffer(1 << 17)
 	}
+}
+
+func newClient(ctx context.Context, user, protocol string, endpoints []string, dial dialFunc) *clientv3.Client {
 	options := []grpc.DialOption{
 		grpc.WithContextDialer(dial),
 		grpc.WithChainUnaryInterceptor(observeCall),
-		grpc.WithChainStreamInterceptor(observeStream),
+		grpc.WithChainStreamInterceptor(observeStreams(ctx)),
 	}
-	if work.Protocol != "grpc" {
-		options = append(options, gatewayOptions(dial)...)
+	if protocol != "grpc" {
+		options = append(options, gatewayOptions(protocol, endpoints, dial)...)
 	}
 	client, err := clientv3.New(clientv3.Config{
-		Endpoints: os.Args[2:], Username: user, Password: password, DialOptions: options,
+		Endpoints: endpoints, Username: user, Password: password, DialOptions: options,
 		MaxCallSendMsgSize: 4 << 20, Logger: zap.NewNop(), TLS: tlsConfig,
 	})
 	must("connect", err)
