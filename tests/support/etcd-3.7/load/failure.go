@@ -59,6 +59,7 @@ func (n *network) dial(ctx context.Context, address string) (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
+	conn.(*net.TCPConn).SetLinger(0) // after a FIN, the member would keep trying to send
 	context.AfterFunc(n.ctx, func() { conn.Close() })
 	n.conns.Store(conn, nil)
 	if n.hasVanished.Load() {
