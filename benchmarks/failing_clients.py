@@ -46,7 +46,9 @@ _OPEN_WATCH_STREAM: Final = (
     frames.PREFACE
     + frames.encode_settings({})
     + frames.encode_frame(frames.SETTINGS, frames.ACK, 0, b"")
-    + frames.encode_frame(frames.HEADERS, frames.END_HEADERS, 1, Encoder().encode(_WATCH_HEADERS))
+    + frames.encode_frame(
+        frames.HEADERS, frames.END_HEADERS, 1, Encoder().encode(_WATCH_HEADERS.items())
+    )
 )
 
 
