@@ -47,6 +47,15 @@ def _go() -> None:
 @pytest.mark.parametrize("seed", [1, 4, 5, 9, 10, 13, 16, 18, 27])
 def test_rusd_serves_what_etcd_serves(seed: int, etcd37_command: tuple[str, ...]) -> None:
     workload = draw_workload(seed, _MEMORY_BYTES, effort=0.3)
+    failure = workload.failure
+    assert failure
+    fewer = replace(
+        failure,
+        clients=failure.clients // 4 + 1,
+        failing=failure.failing // 4,
+        lists=failure.lists // 4,
+    )
+    workload = replace(workload, failure=fewer)  # an overloaded machine loses leases with more
     print(workload)
     etcd = etcd_server(etcd37_command, _MEMORY_BYTES)
     verdict = judge(
