@@ -134,6 +134,8 @@ class _EventHandler:
 
     def _await_normal_memory(self) -> None:
         normal_bytes = self.steady_bytes + self._workload.burst_bytes + _CACHE_BYTES
+        if self._workload.failure:  # and as much again of the failing clients' buffers
+            normal_bytes += _CACHE_BYTES
         try:
             wait_for(lambda: self._measure_memory() <= normal_bytes, _RECOVERY_TIMEOUT_S, "memory")
         except TimeoutError:
