@@ -246,16 +246,17 @@ def run_workload(server: Server, workload: HonestWorkload, flags: Sequence[str] 
 def run_control(
     etcd: Server, workload: HonestWorkload, size_bytes: int, flags: Sequence[str] = ()
 ) -> Outcome:
-    """Runs the workload on etcd, and if that fails, again without the clients that stall.
+    """Runs the workload on etcd, and if only memory is short, again without the stalled clients.
 
     etcd buffers their events without a bound, which must not excuse harm to the healthy ones.
     """
     first = run_workload(etcd, workload, flags)
     failure = workload.failure
-    if first.is_served(size_bytes) or failure is None or failure.kind == "reconnect":
+    lacks_only_memory = not first.errors and first.peak_bytes > size_bytes
+    if not lacks_only_memory or failure is None or failure.kind == "reconnect":
         return first
     print("  without the stalled clients:")
     healthy = replace(failure, clients=failure.clients - failure.failing, failing=0, lists=0)
     second = run_workload(etcd, replace(workload, failure=healthy), flags)
-    waits_s = {name: max(s, first.waits_s.get(name, 0)) for name, s in second.waits_s.items()}
+    waits_s = {name: max(s, first.waits_s[name]) for name, s in second.waits_s.items()}
     return replace(second, waits_s=waits_s)

@@ -69,16 +69,17 @@ def test_judge_makes_exactly_the_runs_that_its_verdict_needs(
     ("kind", "outcomes", "control"),
     [
         ("freeze", [_SERVED], _SERVED),
+        ("freeze", [_ELECTION], _ELECTION),
         ("reconnect", [_TOO_LARGE], _TOO_LARGE),
         ("vanish", [_TOO_LARGE, _ELECTION], _ELECTION),
         (
             "freeze",
-            [replace(_TOO_LARGE, waits_s={"call": 2}), _waits(event=1)],
+            [replace(_TOO_LARGE, waits_s={"call": 2, "event": 0}), _waits(event=1)],
             _waits(event=1, call=2),
         ),
     ],
 )
-def test_stalled_clients_that_overwhelm_etcd_excuse_nothing(
+def test_stalled_clients_that_exhaust_etcds_memory_excuse_nothing(
     kind: str, outcomes: list[Outcome], control: Outcome, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     workload = draw_workload(FAILURE_KINDS.index(kind), _MEMORY_BYTES)

@@ -10,6 +10,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"syscall"
+	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
@@ -180,12 +181,14 @@ func (f *fleet) watch(n *network, i int, isBusy bool, pending *sync.WaitGroup) *
 	return client
 }
 
-// resumeWatches lets the failing clients watch their keys from random versions, all at once.
+// resumeWatches lets the failing clients watch their keys from random versions. They arrive
+// 1 ms apart, so that the member already serves the first ones while the others connect.
 func (f *fleet) resumeWatches(pending *sync.WaitGroup) {
 	clients := make([]*clientv3.Client, f.Failing) // a client dials at its first call
 	each(f.Failing, 64, func(i int) { clients[i] = f.healthy.connect(f.writer.Username, f.Protocol) })
 	seen := rand.New(rand.NewSource(0)).Perm(f.Failing * f.Versions)
 	each(f.Failing, f.Failing, func(i int) {
+		time.Sleep(time.Duration(i) * time.Millisecond)
 		version := seen[i] % f.Versions
 		start := clientv3.WithRev(f.revisions[version][i/keysPerTxn])
 		follow(f.healthy.ctx, clients[i], ownKey(i), version, f.Versions+1, pending, start)
