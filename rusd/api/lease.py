@@ -49,6 +49,7 @@ _PENDING_RENEWAL_BYTES: Final = 500
 """The approximate memory of a renewal that waits for the leader or for the log."""
 _RENEWALS_PER_RESERVATION: Final = 256
 """Pending renewals are reserved in such blocks, the first of which is free."""
+_RENEWAL_BLOCK_BYTES: Final = _RENEWALS_PER_RESERVATION * _PENDING_RENEWAL_BYTES
 
 _KEY_LIST_COPIES: Final = 4
 """How often a lease's keys are in memory while their response is serialized."""
@@ -90,6 +91,7 @@ class LeaseService:
         self._query_slots = FairSemaphore(PeerLimits().max_calls)
         """Admits TTL queries in fair order, as many as can be in flight to the leader."""
         self.memory = pipeline.memory
+        self._renewal_memory = Reservation(self.memory, ("", ""))
         self.streams: set[KeepAliveStream] = set()
         self.auth_store.on_change.append(self._recheck_permissions)
 
@@ -193,6 +195,20 @@ class LeaseService:
             yield from self.authorizer.check_lease_read(call.identity, [response.keys])
         return response
 
+    def try_reserve_renewals(self) -> bool:
+        """Reserves a block of pending renewals. They can always have a sixteenth of the budget, or
+        stalled clients would cost the others their leases.
+        """
+        size = self._renewal_memory.size_bytes + _RENEWAL_BLOCK_BYTES
+        if size > self.memory.capacity_bytes // 16:
+            return self._renewal_memory.try_resize(size)
+        self._renewal_memory.resize(size)
+        return True
+
+    def release_renewals(self) -> None:
+        """Releases a block of `try_reserve_renewals`."""
+        self._renewal_memory.resize(self._renewal_memory.size_bytes - _RENEWAL_BLOCK_BYTES)
+
     def _list_leases(self, call: Call[LeaseLeasesRequest]) -> Steps[bytes]:
         """Returns a linearizable list of all lease IDs."""
         call.reservation.take(_LISTED_LEASE_BYTES * len(self.lessor))
@@ -259,7 +275,7 @@ class KeepAliveStream:
         self._user = StreamIdentity(service.authenticator, stream)
         self._authorizer = service.authorizer
         self._auth_store = service.auth_store
-        self._reservation = Reservation(service.memory, ("", self.remote))
+        self._service = service
         self._pending_renewals = 0
         self._half_closed = False
 
@@ -343,9 +359,7 @@ class KeepAliveStream:
     def _begin_pending_renewal(self) -> bool:
         """Counts a renewal that must wait. Without memory for it, ends the stream instead."""
         count = self._pending_renewals + 1
-        if count % _RENEWALS_PER_RESERVATION == 0 and not self._reservation.try_resize(
-            count * _PENDING_RENEWAL_BYTES
-        ):
+        if count % _RENEWALS_PER_RESERVATION == 0 and not self._service.try_reserve_renewals():
             self.finish(errors.TOO_MANY_RENEWALS)
             return False
         self._pending_renewals = count
@@ -353,8 +367,7 @@ class KeepAliveStream:
 
     def _end_pending_renewal(self) -> None:
         if self._pending_renewals % _RENEWALS_PER_RESERVATION == 0:
-            count = self._pending_renewals - _RENEWALS_PER_RESERVATION
-            self._reservation.resize(count * _PENDING_RENEWAL_BYTES)
+            self._service.release_renewals()
         self._pending_renewals -= 1
 
     def _may_renew(self, lease: int) -> bool:

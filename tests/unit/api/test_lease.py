@@ -23,6 +23,7 @@ from rusd.pb.rpc_pb2 import (
 from rusd.peers.limits import PeerLimits
 from rusd.peers.protocol import PeerMethod
 from rusd.statemachine.entry import RequestKind
+from rusd.wire.memory_budget import Reservation
 from tests.support.api.fakes import RecordedStream
 from tests.support.inprocess_cluster import BlockableDisk, InProcessCluster, inprocess_cluster
 from tests.support.inprocess_member import (
@@ -177,6 +178,18 @@ async def test_pending_renewals_are_bounded_by_the_memory(cluster: InProcessClus
         handler.message(keep_alive_request(1))
     assert stream.final_statuses == [errors.TOO_MANY_RENEWALS]
     await until(lambda: not memory.reserved_bytes, "the memory is released")
+
+
+async def test_renewals_are_served_while_other_clients_fill_the_budget(
+    cluster: InProcessCluster,
+) -> None:
+    memory = cluster[2].services.pipeline.memory
+    Reservation(memory, ("", "stalled")).resize(memory.capacity_bytes)
+    stream, handler = open_keep_alive(cluster[2])
+    for _ in range(1500):
+        handler.message(keep_alive_request(1))
+    await stream.messages(1500)
+    assert (stream.final_statuses, memory.reserved_bytes) == ([], memory.capacity_bytes)
 
 
 async def test_follower_forwards_renewals_to_leader(cluster: InProcessCluster) -> None:
