@@ -108,6 +108,11 @@ class JsonGateway:
                 return
             self._read_first_request(route, head, exchange, request.body)
 
+    @property
+    def is_memory_tight(self) -> bool:
+        """Whether streamed responses must stop queueing."""
+        return self._channel.dispatcher.memory.is_tight
+
     def hold(self, exchange: HttpExchange, size_bytes: int) -> Reservation:
         """Counts a response that waits for its conversion towards the memory budget."""
         reservation = Reservation(self._channel.dispatcher.memory, ("", exchange.remote))
@@ -496,7 +501,8 @@ class _StreamResponder:
 
     @property
     def congested(self) -> bool:
-        return self._exchange.congested or self._reservation.size_bytes > _MAX_QUEUED_RESPONSE_BYTES
+        limit = 0 if self._gateway.is_memory_tight else _MAX_QUEUED_RESPONSE_BYTES
+        return self._exchange.congested or self._reservation.size_bytes > limit
 
     def message(self, data: bytes, /) -> None:
         self._queued_messages.append(data)
@@ -537,14 +543,12 @@ class _StreamResponder:
 
     def _write_line(self, size: int, body: bytes) -> None:
         self._is_converting = False
-        was_congested = self.congested
         self._add_queued(-size)
         self._send_headers(200, (_JSON_CONTENT_TYPE_HEADER, *_OK_HEADERS))
         self._exchange.write(body)
         if size > _MAX_INLINE_JSON_BYTES:
             self._flush()
-            if was_congested:
-                self.writable()
+            self.writable()
 
     def _send_headers(self, status: int, headers: HeaderFields) -> None:
         if not self._headers_sent:

@@ -17,6 +17,7 @@ from rusd.wire.dispatcher import BatchDispatcher
 from rusd.wire.grpc import Code, Status
 from rusd.wire.http import HeaderFields, HttpRequest, HttpResponse, HttpStreamListener
 from rusd.wire.inprocess import InProcessChannel
+from rusd.wire.memory_budget import Reservation
 from rusd.wire.refusals import Limit
 from rusd.wire.service import ServerStream, StreamMethod, UnaryCall, UnaryMethod
 from tests.support.declared_rpcs import ROUTES
@@ -220,6 +221,19 @@ async def test_streamed_messages_of_mixed_size_stay_in_order() -> None:
     seen = [line["result"] for line in exchange.lines]
     assert [int(each["watch_id"]) for each in seen] == [1, 2, 3, 4, 5, 6]
     assert [len(each.get("cancel_reason", "")) for each in seen] == sizes
+
+
+@pytest.mark.parametrize("is_tight", [False, True])
+async def test_gateway_stream_queues_only_while_there_is_memory(is_tight: bool) -> None:
+    services = GatewayHarness()
+    services.send_request("/v3/watch", "{}")
+    (stream,) = services.streams
+    memory = services.dispatcher.memory
+    Reservation(memory, ("", "another client")).resize(memory.capacity_bytes * is_tight)
+    stream.send(WatchResponse(cancel_reason="x" * 400_000).SerializeToString())
+    assert stream.congested == is_tight
+    await until(lambda: not stream.congested, "the message is converted")
+    assert "writable" in services.events or not is_tight
 
 
 async def test_gateway_stream_applies_backpressure_to_service() -> None:
