@@ -375,6 +375,8 @@ class MemoryBudget:
         previous = self._progress
         self._progress = {}
         if self.used_bytes <= self.capacity_bytes // 8:
+            if previous:  # a backlog has just ended, and the heap would keep its buffers
+                trim_heap(0)
             return
         slow: list[tuple[int, MemoryConsumer]] = []
         not_reading: list[tuple[int, MemoryConsumer]] = []

@@ -484,6 +484,18 @@ async def test_heap_is_trimmed_ten_times_a_second_while_memory_is_tight(
 
 
 @in_virtual_time
+async def test_heap_is_trimmed_once_after_a_backlog(monkeypatch: pytest.MonkeyPatch) -> None:
+    trims: list[int] = []
+    monkeypatch.setattr("rusd.wire.memory_budget.trim_heap", trims.append)
+    budget = new_budget()
+    stalled = Consumer("stalled", budget.capacity_bytes // 4)
+    for connections, count in ([], 0), ([stalled], 0), ([], 1), ([], 1):
+        budget.connections = connections
+        budget.check_slow_clients()
+        assert len(trims) == count
+
+
+@in_virtual_time
 async def test_work_that_waits_long_after_the_budget_has_shrunk_is_resumed() -> None:
     budget = new_budget()
     (hog := Reservation(budget, ("", ""))).take(40 * MIB)
