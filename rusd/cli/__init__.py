@@ -3,6 +3,7 @@
 import gc
 import os
 import sys
+from contextlib import ExitStack
 from typing import Final, NoReturn
 
 SUBCOMMANDS: Final = {
@@ -28,10 +29,13 @@ def main() -> NoReturn:
     """Runs the `rusd` command with `sys.argv`, and exits with its exit code."""
     from rusd.cli.server import serve  # imports this module
 
-    if len(sys.argv) > 1 and sys.argv[1] in SUBCOMMANDS:
-        gc.set_threshold(50_000)  # imports leave no garbage, so collections only cost time
-        os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # or grpcio logs each failed handshake
-    try:
+    with ExitStack() as stack:
+        if len(sys.argv) > 1 and sys.argv[1] in SUBCOMMANDS:
+            from rusd.cli import process  # it records the environment
+
+            gc.set_threshold(50_000)  # imports leave no garbage, so collections only cost time
+            os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # or grpcio logs each failed handshake
+            process.prepare_streams()
+            stack.enter_context(process.dying_of_signals())
+        stack.callback(gc.freeze)  # skips the collection at exit, which took 15% of `ctl put`
         serve.main(prog_name="rusd", windows_expand_args=False)
-    finally:
-        gc.freeze()  # skips the collection at exit, which took 15% of `ctl put`

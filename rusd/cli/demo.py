@@ -51,7 +51,8 @@ def demo() -> None:
     Press k to kill the leader, or d to delete a prefix and r to restore it. All data, including the
     continuous backup, is in temporary directories, which are removed on exit.
     """
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # shut down as for Ctrl-C
+    for number in (signal.SIGINT, signal.SIGTERM):  # the normal ways to stop it
+        signal.signal(number, signal.default_int_handler)
     click.echo("starting three members")
     stopped = threading.Event()
     workloads = [

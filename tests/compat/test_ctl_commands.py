@@ -2,6 +2,7 @@
 
 import json
 import os
+import shlex
 import signal
 import subprocess
 import sys
@@ -14,9 +15,13 @@ import pytest
 from click.testing import Result
 
 from rusd.cli.ctl import ctl
+from rusd.cli.ctl.mirror import _PAGE_SIZE
+from rusd.pb import rpc_pb2 as rpc
 from tests.conftest import StartMember
 from tests.support.cli_runner import invoke_cli
+from tests.support.cluster.calls import call_member
 from tests.support.members import Member, free_ports, running_member, rusd_command, wait_for
+from tests.support.requirements import require_program
 
 TIMEOUT_S = 30.0
 
@@ -66,6 +71,7 @@ def ctl_process(
         stdout=subprocess.PIPE,
         stdin=subprocess.DEVNULL,
         text=True,
+        preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
         env={**os.environ, **(environment or {}), "PYTHONUNBUFFERED": "1"},
     ) as process:
         try:
@@ -134,6 +140,36 @@ def test_lock_is_held_until_signal(member: Member, signal_number: int) -> None:
             assert second.signal_and_wait(signal_number) == 0
     assert run_ctl(member, "get", "l/", "--prefix").output == ""
     assert run_ctl(member, "lease", "list").output == "found 0 leases\n"
+
+
+def test_lock_warns_if_it_was_lost_while_its_program_ran(member: Member) -> None:
+    etcdctl = shlex.join([*rusd_command(), "ctl", "--endpoints", member.endpoint])
+    script = f"{etcdctl} lease revoke ${{ETCD_LOCK_KEY#lost/}}"
+    wait_for(
+        lambda: "lock was lost" in run_ctl(member, "lock", "lost", "--", "sh", "-c", script).stderr,
+        TIMEOUT_S,
+        "a run in which the loss arrives before the program exits",
+    )
+
+
+def test_first_process_of_a_container_stops_on_sigterm(member: Member) -> None:
+    """The kernel drops the signals that PID 1 does not handle."""
+    command = [*rusd_command(), "ctl", "--endpoints", member.endpoint, "watch", "pid", "--rev"]
+    revision = json.loads(run_ctl(member, "put", "pid", "1", "-wjson").output)["header"]["revision"]
+    namespace = (require_program("unshare"), "--pid", "--fork", "--kill-child")
+    result = subprocess.run(
+        [*namespace, *command, str(revision), "--", "sh", "-c", "kill 1"],
+        capture_output=True,
+        timeout=TIMEOUT_S,
+        check=False,
+    )
+    assert result.returncode == 128 + signal.SIGTERM
+
+
+def test_listed_negative_lease_id_can_be_revoked(member: Member) -> None:
+    call_member(member, rpc.LeaseGrantRequest(ID=-10, TTL=600), rpc.LeaseGrantResponse)
+    listed = run_ctl(member, "lease", "list").output.split()[-1]
+    assert run_ctl(member, "lease", "revoke", "--", listed).exit_code == 0
 
 
 @pytest.mark.parametrize("line", ["put few 1", "get few", "del few", "endpoint health"])
@@ -276,6 +312,19 @@ def test_check_perf_reports_result_and_cleans_up(member: Member) -> None:
     wait_for(sustains_the_load, 60, "a run that passes the throughput check")
 
 
+def test_interrupted_check_perf_deletes_its_keys(member: Member) -> None:
+    """They would make the next run fail. Writes in flight may arrive after the deletion."""
+
+    def first_key() -> str:
+        return run_ctl(member, "get", "stopped/", "--prefix", "--limit=1", "--keys-only").output
+
+    with ctl_process(member, "check", "perf", "--prefix=stopped/") as check:
+        wait_for(first_key, TIMEOUT_S, "the first write")
+        written = first_key()
+        assert check.signal_and_wait(signal.SIGINT) == -signal.SIGINT
+    assert first_key() != written
+
+
 def test_check_perf_rejects_prefix_with_existing_keys(member: Member) -> None:
     """The check would delete the existing keys when it cleans up."""
     run_ctl(member, "put", "mine/1", "1")
@@ -306,6 +355,35 @@ def test_offline_defrag_requires_stopped_member(start_member: StartMember, tmp_p
     assert not (tmp_path / "none").exists()
 
 
+def test_offline_defrag_leaves_etcds_directory_untouched(
+    start_member: StartMember, etcd37_command: tuple[str, ...]
+) -> None:
+    etcd = start_member(etcd37_command)
+    etcd.kill()
+
+    def files() -> dict[Path, int]:
+        return {each: each.stat().st_mtime_ns for each in (etcd.data_dir / "member").rglob("*")}
+
+    before = files()
+    result = invoke_cli(ctl, ["defrag", "--data-dir", str(etcd.data_dir)])
+    assert (result.exit_code, "etcd" in result.stderr) == (1, True), result
+    assert files() == before
+
+
+@pytest.mark.soak
+def test_make_mirror_copies_more_than_one_page(member: Member) -> None:
+    keys = [f"paged/{number:04}" for number in range(_PAGE_SIZE + 1)]
+    for start in range(0, len(keys), 100):
+        puts = "".join(f"put {key} v\n" for key in keys[start : start + 100])
+        run_ctl(member, "txn", stdin=f"\n{puts}\n\n")
+    flags = ("--prefix=paged/", "--dest-prefix=copied/")
+    with ctl_process(member, "make-mirror", member.endpoint, *flags):
+        last = keys[-1].replace("paged", "copied")
+        wait_for(lambda: run_ctl(member, "get", last).output, 4 * TIMEOUT_S, "the last key", 0.5)
+    copied = run_ctl(member, "get", "copied/", "--prefix", "--keys-only").output.split()
+    assert len(copied) == len(keys)
+
+
 def test_insecure_skip_tls_verify_accepts_any_certificate(tmp_path: Path) -> None:
     """Without the flag, the member's self-signed certificate is rejected."""
     (port,) = free_ports(1)
@@ -321,6 +399,9 @@ def test_insecure_skip_tls_verify_accepts_any_certificate(tmp_path: Path) -> Non
             attempts_left -= 1
         assert put.stdout == "OK\n"
         assert invoke_cli(ctl, [*args, "--command-timeout=1s"]).exit_code == 1
+        mirror = ["make-mirror", url, "--dest-user=u:p", "--insecure-skip-tls-verify"]
+        unverified = invoke_cli(ctl, [*mirror, "--endpoints", url, "--command-timeout=3s"])
+        assert unverified.exit_code == 2, "the flag applies only to the source"
     finally:
         member.close()
 

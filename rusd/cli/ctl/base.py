@@ -12,9 +12,15 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from rusd.cli.ctl.errors import CommandError
-from rusd.cli.ctl.flags import HELP_FLAG, CtlFlag, split_flags
-from rusd.cli.ctl.global_flags import GLOBAL_FLAG_NAMES, GLOBAL_FLAGS, GlobalFlags
+from rusd.cli.ctl.errors import CommandError, bad_arguments_error
+from rusd.cli.ctl.flags import HELP_FLAG, LIST, CtlFlag, split_flags
+from rusd.cli.ctl.global_flags import (
+    GLOBAL_FLAG_NAMES,
+    GLOBAL_FLAGS,
+    GlobalFlags,
+    given_values,
+    unknown_variables,
+)
 from rusd.cli.ctl.session import CommandSession
 from rusd.cli.lazy_group import LazyGroup
 
@@ -22,7 +28,11 @@ from rusd.cli.lazy_group import LazyGroup
 class _EtcdctlSyntax(click.Command):
     """Adds the global flags to a command or group, and rewrites Go's flag syntax into click's."""
 
-    def __init__(self, name: str, flags: Sequence[CtlFlag] = (), **kwargs: Any) -> None:
+    def __init__(
+        self, name: str, flags: Sequence[CtlFlag] = (), *, waits: bool = False, **kwargs: Any
+    ) -> None:
+        self.waits = waits
+        """Whether requests have no timeout unless --command-timeout is given."""
         taken = {option for flag in flags for option in flag.opts}
         self.own_flags = tuple(flags)
         self._flags = [*flags, *(flag for flag in GLOBAL_FLAGS if taken.isdisjoint(flag.opts))]
@@ -40,8 +50,13 @@ class _EtcdctlSyntax(click.Command):
             # shell completion passes incomplete command lines
             given = []
             positional = args
+        texts: dict[CtlFlag, str] = {}
+        for flag, text in given:
+            texts[flag] = f"{texts.get(flag, '')},{text}" if flag.value_type is LIST else text
         options = [
-            "--help" if flag is HELP_FLAG else f"{flag.opts[-1]}={text}" for flag, text in given
+            "--help" if flag is HELP_FLAG else f"{flag.opts[-1]}={text}"
+            for flag, text in texts.items()
+            if flag is not HELP_FLAG or flag.parse_value(text)
         ]
         return super().parse_args(ctx, [*options, "--", *self._drop_separator(positional)])
 
@@ -73,10 +88,16 @@ class CtlCommand(_EtcdctlSyntax):
         callback: Callable[..., None],
         flags: Sequence[CtlFlag],
         keep_separator: bool,
+        waits: bool,
     ) -> None:
         usage = f"{usage} [flags]".strip()
         super().__init__(
-            name, flags, callback=callback, help=callback.__doc__, options_metavar=usage
+            name,
+            flags,
+            waits=waits,
+            callback=callback,
+            help=callback.__doc__,
+            options_metavar=usage,
         )
         self.params.append(click.Argument(["args"], nargs=-1, type=click.UNPROCESSED))
         self._keep_separator = keep_separator
@@ -93,9 +114,9 @@ class CtlCommand(_EtcdctlSyntax):
     def parse_arguments(self, args: Sequence[str]) -> dict[str, Any]:
         """Returns the callback's keyword arguments for a command line, without running it.
 
-        Raises `CommandError` for an invalid flag, and for `--help`.
+        Raises `CommandError` for an invalid flag, and for a global one.
         """
-        split_flags(args, self._flags, interspersed=True)  # rejects --help
+        split_flags(args, self.own_flags, interspersed=True)
         return self._callback_arguments(self.make_context(self.name, list(args)))
 
     def _callback_arguments(self, ctx: click.Context) -> dict[str, Any]:
@@ -104,12 +125,18 @@ class CtlCommand(_EtcdctlSyntax):
         return {name: values[name] for name in ("args", *own)}
 
     def invoke(self, ctx: click.Context) -> None:
-        settings = GlobalFlags.from_command_line(_flags_on_command_line(ctx))
-        for name in settings.unknown_variables():
+        command_line = _flags_on_command_line(ctx)
+        settings = GlobalFlags.from_command_line(command_line)
+        parent = ctx.parent.command if ctx.parent else None
+        # A group's flags have variables too.
+        inherited = parent.own_flags if isinstance(parent, CtlGroup) else ()
+        arguments = self._callback_arguments(ctx) | given_values(inherited, command_line)
+        for name in unknown_variables((*GLOBAL_FLAGS, *inherited)):
             click.echo(f"unrecognized environment variable {name}={os.environ[name]}", err=True)
         assert self.callback is not None
-        with CommandSession(settings) as session:
-            ctx.invoke(self.callback, session, **self._callback_arguments(ctx))
+        waits = self.waits or (isinstance(parent, CtlGroup) and parent.waits)
+        with CommandSession(settings, waits=waits) as session:
+            ctx.invoke(self.callback, session, **arguments)
 
 
 class CtlGroup(_EtcdctlSyntax, LazyGroup):
@@ -182,24 +209,34 @@ def _flags_on_command_line(ctx: click.Context | None) -> dict[str, Any]:
 
 
 def command(
-    name: str, usage: str, *flags: CtlFlag, keep_separator: bool = False
+    name: str, usage: str, *flags: CtlFlag, keep_separator: bool = False, waits: bool = False
 ) -> Callable[[Callable[..., None]], CtlCommand]:
     """Returns a decorator that turns a function into a `rusd ctl` command, with the function's
     docstring as its help text.
 
     `usage` describes the positional arguments. With `keep_separator`, a `--` on the command line is
-    passed on among them.
+    passed on among them. With `waits`, requests have no timeout unless --command-timeout is given.
     """
-    return lambda callback: CtlCommand(name, usage, callback, flags, keep_separator)
+    return lambda callback: CtlCommand(name, usage, callback, flags, keep_separator, waits)
 
 
 def group(
-    name: str, text: str, *commands: click.Command, flags: Sequence[CtlFlag] = ()
+    name: str,
+    text: str,
+    *commands: click.Command,
+    flags: Sequence[CtlFlag] = (),
+    waits: bool = False,
 ) -> CtlGroup:
     """Creates a group of `rusd ctl` subcommands, with `text` as its help. The group's `flags` may
-    be given before the subcommand's name.
+    be given before the subcommand's name, and `waits` is as for `command`.
     """
-    return CtlGroup(name, flags, help=text, commands=commands)
+    return CtlGroup(name, flags, waits=waits, help=text, commands=commands)
+
+
+def reject_arguments(args: Sequence[str]) -> None:
+    """Raises `CommandError` for any argument: a URL that is ignored would mean localhost."""
+    if args:
+        raise bad_arguments_error(f'unexpected argument "{args[0]}"; members go into --endpoints')
 
 
 def as_bytes(args: Sequence[str]) -> list[bytes]:

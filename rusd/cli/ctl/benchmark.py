@@ -10,6 +10,7 @@ import re
 import statistics
 import time
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -23,9 +24,11 @@ from rusd.cli.ctl.endpoint import call_each_endpoint
 from rusd.cli.ctl.errors import CommandError, CtlRequestError, ExitCode
 from rusd.cli.ctl.flags import INT, TEXT, flag, switch
 from rusd.cli.ctl.session import CommandSession
+from rusd.cli.ctl.snapshot import progress_bar
 from rusd.client.dialing import channel_arguments
 from rusd.client.methods import COMPACT, DEFRAGMENT, DELETE_RANGE, PUT, RANGE
 from rusd.client.runtime import open_channel
+from rusd.config.go_literals import quote
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.ranges import prefix_end
 
@@ -163,18 +166,25 @@ def _require_empty_prefix(session: CommandSession, prefix: bytes) -> None:
     """
     request = rpc.RangeRequest(key=prefix, range_end=prefix_end(prefix), limit=1)
     if session.call(RANGE, request).kvs:
-        prefix_text = os.fsdecode(prefix)
         raise CommandError(
-            f'prefix "{prefix_text}" has keys. Delete with "rusd ctl del --prefix {prefix_text}" '
-            "first.",
+            f"prefix {quote(prefix)} has keys. "
+            f"Delete with 'etcdctl del --prefix {os.fsdecode(prefix)}' first",
             ExitCode.INVALID_INPUT,
         )
 
 
-def _clean_up(session: CommandSession, prefix: bytes, compact: bool, defrag: bool) -> None:
-    """Deletes the test's keys, then optionally compacts and defragments."""
+@contextmanager
+def _cleaning_up(
+    session: CommandSession, prefix: bytes, compact: bool, defrag: bool
+) -> Iterator[None]:
+    """Deletes the test's keys after the block, even if it is interrupted. If it is not, then
+    optionally compacts and defragments.
+    """
     request = rpc.DeleteRangeRequest(key=prefix, range_end=prefix_end(prefix))
-    revision = session.client.call(DELETE_RANGE, request, _CLEANUP_TIMEOUT_S).header.revision
+    try:
+        yield
+    finally:
+        revision = session.client.call(DELETE_RANGE, request, _CLEANUP_TIMEOUT_S).header.revision
     if compact:
         click.echo(f"Compacting with revision {revision}")
         session.client.call(
@@ -246,11 +256,12 @@ def perf(
         )
         for number in range(rate * seconds)
     )
-    with click.progressbar(length=rate * seconds, label="Writing", show_pos=True) as bar:
+    with (
+        _cleaning_up(session, key_prefix, auto_compact, auto_defrag),
+        progress_bar("Writing", rate * seconds) as advance,
+    ):
         deadline = time.monotonic() + seconds
-        results = asyncio.run(_run_writes(session, clients, requests, rate, deadline, bar.update))
-        bar.update(bar.length - bar.pos if bar.length else 0)
-    _clean_up(session, key_prefix, auto_compact, auto_defrag)
+        results = asyncio.run(_run_writes(session, clients, requests, rate, deadline, advance))
     for text, count in results.errors.items():
         _print_pass_or_fail("", f"{count} writes failed: {text}", passes=False)
     if not results.latencies_s:
@@ -310,13 +321,12 @@ def datascale(
         rpc.PutRequest(key=key_prefix + b"%032d" % number, value=os.urandom(_VALUE_BYTES))
         for number in range(total)
     )
-    with click.progressbar(length=total, label="Writing", show_pos=True) as bar:
-        results = asyncio.run(
-            _run_writes(session, clients, requests, math.inf, math.inf, bar.update)
-        )
-        bar.update(total - bar.pos)
-    growth_bytes = _resident_memory_bytes(session) - before
-    _clean_up(session, key_prefix, auto_compact, auto_defrag)
+    with _cleaning_up(session, key_prefix, auto_compact, auto_defrag):
+        with progress_bar("Writing", total) as advance:
+            results = asyncio.run(
+                _run_writes(session, clients, requests, math.inf, math.inf, advance)
+            )
+        growth_bytes = _resident_memory_bytes(session) - before
     if results.errors:
         for text, count in results.errors.items():
             _print_pass_or_fail("", f"ERROR({text}) -> {count}", passes=False)

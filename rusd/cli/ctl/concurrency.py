@@ -2,20 +2,19 @@
 
 import os
 import signal
-import subprocess
-import sys
-import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import Final
+from typing import Final, Self
 
 import click
 
 from rusd.cli.ctl.base import command
 from rusd.cli.ctl.errors import CommandError, bad_arguments_error
 from rusd.cli.ctl.flags import INT, flag, switch
+from rusd.cli.ctl.global_flags import FOREVER_S
 from rusd.cli.ctl.printers import Printer
 from rusd.cli.ctl.session import CommandSession
+from rusd.cli.process import run_program
 from rusd.client import Client, Leadership, Lock, SessionLostError
 from rusd.client.methods import RANGE
 from rusd.pb import rpc_pb2 as rpc
@@ -23,26 +22,63 @@ from rusd.pb.kv_pb2 import KeyValue
 
 _DEFAULT_TTL_S: Final = 60
 """etcdctl's session TTL for elections, and for locks whose --ttl is not positive."""
-_FOREVER_S: Final = 365 * 24 * 3600.0
 _SESSION_EXPIRED_ERROR: Final = "session expired"
 
 
 class Interrupted(BaseException):
-    """Raised by SIGINT or SIGTERM while a lock or leadership is awaited or held."""
+    """Raised by SIGINT or SIGTERM inside `_Signals.interruptible`."""
+
+
+class _Signals:
+    """Defers SIGINT and SIGTERM during a `with` block, except where it is `interruptible`."""
+
+    def __init__(self) -> None:
+        self._has_arrived = False
+        self._is_interruptible = False
+
+    def __enter__(self) -> Self:
+        numbers = (signal.SIGINT, signal.SIGTERM)
+        self._previous = {each: signal.signal(each, self._handle) for each in numbers}
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for each, handler in self._previous.items():
+            signal.signal(each, handler)
+
+    def _handle(self, *_: object) -> None:
+        self._has_arrived = True
+        self.check()
+
+    def check(self) -> None:
+        """Raises `Interrupted` if that is due. The handler's exception is lost in a finalizer."""
+        if self._has_arrived and self._is_interruptible:
+            raise Interrupted
+
+    @contextmanager
+    def interruptible(self) -> Iterator[None]:
+        """Makes a signal raise `Interrupted`, also one that has been deferred."""
+        try:
+            self._is_interruptible = True
+            self.check()
+            yield
+            self.check()
+        finally:
+            self._is_interruptible = False
 
 
 @contextmanager
-def _open_client(session: CommandSession) -> Iterator[Client]:
-    """Yields a `rusd.client.Client` configured from the global flags. Client errors inside the
-    `with` block are converted to etcdctl's messages.
+def _open_client(session: CommandSession, name: bytes) -> Iterator[Client]:
+    """Yields a `rusd.client.Client` without timeouts, once a member serves the lock or election
+    `name`. Client errors inside the `with` block are converted to etcdctl's messages.
     """
     adapter = session.client
-    options = adapter.transport.options._asdict()
+    options = adapter.transport.options._replace(timeout=FOREVER_S)._asdict()
     try:
         db = Client(options.pop("endpoints"), **options)
     except ValueError as error:
         raise bad_arguments_error(str(error)) from None
     with adapter.translate_errors(), db:
+        db.call(RANGE, rpc.RangeRequest(key=name + b"/"))
         try:
             yield db
         except SessionLostError:
@@ -50,41 +86,30 @@ def _open_client(session: CommandSession) -> Iterator[Client]:
 
 
 @contextmanager
-def _hold_lock_or_leadership(
-    db: Client, claim: Lock | Leadership
-) -> Iterator[tuple[rpc.RangeResponse, Callable[[], None]]]:
-    """Holds `claim`, a lock or an election leadership, for the duration of a `with` block. SIGINT
-    and SIGTERM raise Interrupted.
-
-    Yields the RangeResponse for the claim's key, and a function that blocks until a signal arrives
-    or the claim is lost, and then raises.
+def _hold(db: Client, claim: Lock | Leadership, signals: _Signals) -> Iterator[rpc.RangeResponse]:
+    """Holds a lock or a leadership during a `with` block, and yields the RangeResponse for its key.
+    Raises `CommandError` if a signal arrives before that.
     """
-    # Also recorded, because the exception is lost if it is raised in a finalizer.
-    interrupted = threading.Event()
-
-    def interrupt(*_: object) -> None:
-        interrupted.set()
-        raise Interrupted
-
-    def wait() -> None:
-        while not claim.wait_lost(1.0):
-            if interrupted.is_set():
-                raise Interrupted
-        raise CommandError(_SESSION_EXPIRED_ERROR)
-
-    previous = {each: signal.signal(each, interrupt) for each in (signal.SIGINT, signal.SIGTERM)}
     try:
-        claim.acquire()
-        holder_key = db.call(RANGE, rpc.RangeRequest(key=claim.key), timeout=claim.remaining)
-        if interrupted.is_set():
-            raise Interrupted
-        if not holder_key.kvs or not claim.is_valid:
+        try:
+            with signals.interruptible():
+                claim.acquire()
+                held = db.call(RANGE, rpc.RangeRequest(key=claim.key), timeout=claim.remaining)
+        except Interrupted:
+            raise CommandError("context canceled") from None
+        if not held.kvs or not claim.is_valid:
             raise CommandError(_SESSION_EXPIRED_ERROR)
-        yield holder_key, wait
+        yield held
     finally:
-        for each, handler in previous.items():
-            signal.signal(each, handler)
         claim.release()
+
+
+def _wait_for_signal(claim: Lock | Leadership, signals: _Signals, loss_error: str) -> None:
+    """Returns when a signal arrives. Raises `CommandError` if the claim is lost first."""
+    with suppress(Interrupted), signals.interruptible():
+        while not claim.wait_lost(1.0):
+            signals.check()
+        raise CommandError(loss_error)
 
 
 @command(
@@ -100,37 +125,31 @@ def _hold_lock_or_leadership(
 def lock(session: CommandSession, args: tuple[str, ...], ttl: int) -> None:
     """Acquire a lock, print its key, and hold it until interrupted.
 
-    If a program is given, hold the lock while it runs instead. It gets ETCD_LOCK_KEY and
-    ETCD_LOCK_REV in its environment.
+    If a program is given, hold the lock until it exits instead, even after SIGINT or SIGTERM. It
+    gets ETCD_LOCK_KEY and ETCD_LOCK_REV in its environment.
     """
     if not args:
         raise bad_arguments_error(
             "lock takes a lock name argument and an optional command to execute"
         )
-    name, *program = args
-    with suppress(Interrupted), _open_client(session) as db:
-        claim = db.lock(os.fsencode(name), ttl if ttl > 0 else _DEFAULT_TTL_S)
-        with _hold_lock_or_leadership(db, claim) as (held, wait):
-            if program:
-                _run_program(program, held)
-            else:
-                click.echo(claim.key)
-                wait()
-
-
-def _run_program(args: list[str], held: rpc.RangeResponse) -> None:
-    """Runs a program under the lock. Raises `CommandError` with its exit status if it fails."""
-    variables = {
-        "ETCD_LOCK_KEY": os.fsdecode(held.kvs[0].key),
-        "ETCD_LOCK_REV": str(held.header.revision),
-    }
-    sys.stdout.flush()
-    try:
-        code = subprocess.run(args, env={**os.environ, **variables}, check=False).returncode
-    except OSError as error:
-        raise CommandError(f'exec: "{args[0]}": {(error.strerror or "").lower()}') from None
-    if code:
-        raise CommandError(f"exit status {code}", code if code > 0 else 1)
+    name = os.fsencode(args[0])
+    with _open_client(session, name) as db, _Signals() as signals:
+        claim = db.lock(name, ttl if ttl > 0 else _DEFAULT_TTL_S)
+        with _hold(db, claim, signals) as held:
+            if len(args) == 1:
+                _print_holder(session.printer, held)
+                _wait_for_signal(claim, signals, _SESSION_EXPIRED_ERROR)
+                return
+            variables = {
+                "ETCD_LOCK_KEY": os.fsdecode(claim.key),
+                "ETCD_LOCK_REV": str(held.header.revision),
+            }
+            # Safety: signals stay deferred, or the next holder would start while the program runs.
+            failure = run_program(args[1:], variables)
+            if not claim.is_valid:
+                click.echo("Warning: the lock was lost while the program ran", err=True)
+            if failure:
+                raise CommandError(failure.reason, failure.status)
 
 
 @command(
@@ -148,20 +167,22 @@ def elect(session: CommandSession, args: tuple[str, ...], listen: bool) -> None:
         raise bad_arguments_error("proposal given but -l is set")
     if not listen and len(args) == 1:
         raise bad_arguments_error("no proposal argument but -l not set")
-    with suppress(Interrupted), _open_client(session) as db:
-        election = db.election(os.fsencode(args[0]), _DEFAULT_TTL_S)
+    name = os.fsencode(args[0])
+    with _open_client(session, name) as db, _Signals() as signals:
+        election = db.election(name, _DEFAULT_TTL_S)
         if listen:
-            for leader in filter(None, election.observe()):
-                request = rpc.RangeRequest(key=leader.key, serializable=True, count_only=True)
-                header = db.call(RANGE, request, timeout=_FOREVER_S).header
-                _print_leader(session.printer, header, KeyValue(**leader._asdict()))
+            with suppress(Interrupted), signals.interruptible():
+                for leader in filter(None, election.observe()):
+                    request = rpc.RangeRequest(key=leader.key, serializable=True, count_only=True)
+                    header = db.call(RANGE, request).header
+                    kvs = [KeyValue(**leader._asdict())]
+                    _print_holder(session.printer, rpc.RangeResponse(header=header, kvs=kvs))
             return
-        with _hold_lock_or_leadership(db, election.campaign(os.fsencode(args[1]))) as (won, wait):
-            _print_leader(session.printer, won.header, won.kvs[0])
-            wait()
+        claim = election.campaign(os.fsencode(args[1]))
+        with _hold(db, claim, signals) as held:
+            _print_holder(session.printer, held)
+            _wait_for_signal(claim, signals, f"elect: {_SESSION_EXPIRED_ERROR}")
 
 
-def _print_leader(printer: Printer, header: rpc.ResponseHeader, leader: KeyValue) -> None:
-    printer.print_response(
-        rpc.RangeResponse(header=header, kvs=[leader]), lambda: printer.format_key_value(leader)
-    )
+def _print_holder(printer: Printer, response: rpc.RangeResponse) -> None:
+    printer.print_response(response, lambda: printer.format_key_value(response.kvs[0]))

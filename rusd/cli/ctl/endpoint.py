@@ -10,7 +10,7 @@ import click
 from rusd.cli.ctl import fields
 from rusd.cli.ctl.adapter import CtlClient
 from rusd.cli.ctl.base import command, group
-from rusd.cli.ctl.errors import CommandError, CtlRequestError
+from rusd.cli.ctl.errors import CommandError, CtlRequestError, ExitCode
 from rusd.cli.ctl.flags import INT, CtlFlag, flag, switch
 from rusd.cli.ctl.printers import message_to_dict
 from rusd.cli.ctl.session import CommandSession
@@ -66,8 +66,11 @@ def call_each_endpoint(
         return [call_endpoint(endpoints[0])]
     from concurrent.futures import ThreadPoolExecutor
 
-    with ThreadPoolExecutor(_MAX_CONCURRENT_ENDPOINTS) as threads:
+    threads = ThreadPoolExecutor(_MAX_CONCURRENT_ENDPOINTS)
+    try:
         return list(threads.map(call_endpoint, endpoints))
+    finally:
+        threads.shutdown(wait=False)  # Ctrl-C must not wait for a dead member
 
 
 @command("health", "", cluster_flag())
@@ -76,12 +79,16 @@ def health(session: CommandSession, args: tuple[str, ...], cluster: bool) -> Non
     endpoints = target_endpoints(session, cluster)
     table = TextTable(("Endpoint", "Health", "Took", "Error"))
     rows: list[dict[str, Any]] = []
-    for endpoint, result in zip(
-        endpoints, call_each_endpoint(session, endpoints, _check_health), strict=True
-    ):
+    try:
+        results = call_each_endpoint(session, endpoints, _check_health)
+    except CommandError as failure:
+        if failure.exit_code != ExitCode.BAD_CONNECTION:
+            raise
+        results = [(0.0, failure.message)] * len(endpoints)  # the login has failed
+    for endpoint, result in zip(endpoints, results, strict=True):
         assert not isinstance(result, CtlRequestError)
         took, error = result
-        took_text = format_duration(took)
+        took_text = format_duration(took) if took else ""
         row = {"endpoint": endpoint, "health": not error, "took": took_text}
         rows.append({**row, "error": error} if error else row)
         table.rows.append((endpoint, format_bool(not error), took_text, error))
@@ -102,7 +109,7 @@ def health(session: CommandSession, args: tuple[str, ...], cluster: bool) -> Non
                 click.secho(text, fg="green")
     else:
         session.printer.print_endpoints(table, rows)
-    if session.printer.name == "table":
+    if session.printer.name == "table" and any(row["took"] for row in rows):
         from rusd.cli.ctl.archive_status import fetch_archive_status
 
         with suppress(CtlRequestError):  # etcd has no archive

@@ -29,7 +29,8 @@ def header_lines(response: Any) -> Iterator[str]:
     """Yields the lines for a response's header."""
     yield f'"ClusterID" : {response.header.cluster_id}'
     yield f'"MemberID" : {response.header.member_id}'
-    yield f'"Revision" : {response.header.revision}'
+    if response.HasField("header"):
+        yield f'"Revision" : {response.header.revision}'
     yield f'"RaftTerm" : {response.header.raft_term}'
 
 

@@ -22,11 +22,17 @@ class CtlFlagType(NamedTuple):
     """
 
 
+def _parse_list(text: str) -> tuple[str, ...]:
+    return tuple(filter(None, (each.strip().strip('"') for each in text.split(","))))
+
+
 INT: Final = CtlFlagType("int", parse_int)
 UINT: Final = CtlFlagType("uint", partial(parse_int, signed=False))
 BOOL: Final = CtlFlagType("bool", parse_bool)
 SECONDS: Final = CtlFlagType("duration", parse_duration)
 TEXT: Final = CtlFlagType("string", str)
+LIST: Final = CtlFlagType("list", _parse_list)
+"""Comma-separated values, each optionally in quotes. Repeating the flag adds to them."""
 
 TIME_SPEC_HELP: Final = (
     "a revision, a time (14:32, yesterday 14:32, 12-31T14:32, 2026-12-31T14:32), or an age "

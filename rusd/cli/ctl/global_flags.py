@@ -1,21 +1,23 @@
 """The global flags of `rusd ctl`: endpoints, timeouts, TLS, credentials and output format."""
 
 import os
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
-from rusd.cli.ctl.errors import CommandError
-from rusd.cli.ctl.flags import INT, SECONDS, TEXT, CtlFlagType, flag, switch
+from rusd.cli.ctl.errors import CommandError, ExitCode, bad_arguments_error
+from rusd.cli.ctl.flags import INT, LIST, SECONDS, TEXT, CtlFlag, flag, switch
 from rusd.client.options import Options
 
 OUTPUT_FORMATS: Final = ("simple", "fields", "json", "protobuf", "table", "yaml")
 _VARIABLE_PREFIX: Final = "ETCDCTL_"
-_NEVER_S: Final = 365 * 24 * 3600.0
+FOREVER_S: Final = 365 * 24 * 3600.0
+"""Stands for no timeout."""
+_SCHEMES: Final = ("", "http", "https", "unix", "unixs")
 
 GLOBAL_FLAGS: Final = (
     flag(
         "endpoints",
-        CtlFlagType("list", lambda text: tuple(filter(None, text.split(",")))),
+        LIST,
         ("127.0.0.1:2379",),
         "Members to connect to: comma-separated host:port pairs or URLs.",
     ),
@@ -96,21 +98,19 @@ class GlobalFlags(NamedTuple):
     def from_command_line(cls, command_line: Mapping[str, Any]) -> "GlobalFlags":
         """Builds the global flag values from the command line, ETCDCTL_* variables and defaults.
 
-        Raises `CommandError` if a variable is invalid, or is set together with its flag.
+        Raises `CommandError` if a value is invalid, or a variable is set together with its flag.
         """
-        values: dict[str, Any] = {}
-        for each in GLOBAL_FLAGS:
-            name = each.name
-            variable = env_variable_name(name)
-            text = os.environ.get(variable)
-            if text and name in command_line:
-                conflict = f"{variable} and --{name.replace('_', '-')} are both set"
-                raise CommandError(f"{conflict}: unset the variable, or remove the flag")
-            if text:
-                values[name] = each.parse_value(text)
-            elif name in command_line:
-                values[name] = command_line[name]
-        return cls.with_defaults(**values)
+        settings = cls.with_defaults(**given_values(GLOBAL_FLAGS, command_line))
+        # Safety: an unset shell variable or a misspelled "https" must not turn off TLS.
+        for name in ("cert", "key", "cacert"):
+            if command_line.get(name) == "":
+                raise bad_arguments_error(f"empty string is passed to --{name} option")
+        for endpoint in settings.endpoints:
+            if endpoint.rpartition("://")[0] not in _SCHEMES:
+                raise CommandError(f"{endpoint}: the scheme must be http, https, unix or unixs")
+        if not (settings.endpoints or settings.discovery_srv):
+            raise CommandError("etcdclient: no available endpoints", ExitCode.BAD_CONNECTION)
+        return settings
 
     @classmethod
     def with_defaults(cls, **overrides: Any) -> "GlobalFlags":
@@ -123,7 +123,7 @@ class GlobalFlags(NamedTuple):
     def client_options(self) -> Options:
         """Returns the options of a `rusd.client` transport, without user and password."""
         return Options(
-            endpoints=self.endpoints,
+            endpoints=tuple(dict.fromkeys(self.endpoints)),
             token=self.auth_jwt_token,
             cacert=self.cacert,
             cert=self.cert,
@@ -133,18 +133,39 @@ class GlobalFlags(NamedTuple):
             timeout=self.command_timeout,
             # For etcdctl, 0 disables each of these three.
             dial_timeout=self.dial_timeout if self.dial_timeout > 0 else self.command_timeout,
-            keepalive_time=self.keepalive_time if self.keepalive_time > 0 else _NEVER_S,
-            keepalive_timeout=self.keepalive_timeout if self.keepalive_timeout > 0 else _NEVER_S,
+            keepalive_time=self.keepalive_time if self.keepalive_time > 0 else FOREVER_S,
+            keepalive_timeout=self.keepalive_timeout if self.keepalive_timeout > 0 else FOREVER_S,
             max_request_bytes=self.max_request_bytes,
             max_response_bytes=self.max_recv_bytes,
         )
 
-    def unknown_variables(self) -> list[str]:
-        """Returns the names of the unrecognized ETCDCTL_* variables in the environment."""
-        known = {env_variable_name(name) for name in GLOBAL_FLAG_NAMES} | set(_NON_FLAG_VARIABLES)
-        return sorted(
-            name for name in os.environ if name.startswith(_VARIABLE_PREFIX) and name not in known
-        )
+
+def given_values(flags: Iterable[CtlFlag], command_line: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the values of those `flags` that are on the command line or in ETCDCTL_* variables.
+
+    Raises `CommandError` if a variable is invalid, or is set together with its flag.
+    """
+    values: dict[str, Any] = {}
+    for each in flags:
+        name = each.name
+        variable = env_variable_name(name)
+        text = os.environ.get(variable)
+        if text and name in command_line:
+            conflict = f"{variable} and --{name.replace('_', '-')} are both set"
+            raise CommandError(f"{conflict}: unset the variable, or remove the flag")
+        if text:
+            values[name] = each.parse_value(text)
+        elif name in command_line:
+            values[name] = command_line[name]
+    return values
+
+
+def unknown_variables(flags: Iterable[CtlFlag]) -> list[str]:
+    """Returns the names of the ETCDCTL_* variables in the environment that belong to no flag."""
+    known = {env_variable_name(each.name) for each in flags} | set(_NON_FLAG_VARIABLES)
+    return sorted(
+        name for name in os.environ if name.startswith(_VARIABLE_PREFIX) and name not in known
+    )
 
 
 def env_variable_name(name: str) -> str:

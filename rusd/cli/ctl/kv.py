@@ -1,6 +1,7 @@
 """The `get`, `put`, `del` and `compaction` commands."""
 
 import sys
+from collections.abc import Callable
 from typing import Any, Final
 
 import click
@@ -203,15 +204,16 @@ def build_put_request(
     ignore_value: bool,
     lease: str,
     prev_kv: bool,
+    read_value: Callable[[], bytes] = bytes,
 ) -> rpc.PutRequest:
-    """Builds the request for the arguments and flags of `put`, reading a missing value from stdin.
-    Raises `CommandError`.
+    """Builds the request for the arguments and flags of `put`. `read_value` supplies a missing
+    value. Raises `CommandError`.
     """
     key, *values = as_bytes(args) or [b""]
     if ignore_value and len(args) > 1:
         raise bad_arguments_error("put command needs only 1 argument when 'ignore-value' is set")
     if args and not values and not ignore_value:
-        values = [sys.stdin.buffer.read()]
+        values = [read_value()]
     if not args or not (values or ignore_value) or (len(args) == 1 and values == [b""]):
         raise bad_arguments_error(
             "put command needs 1 argument and input from stdin or 2 arguments"
@@ -250,7 +252,7 @@ def put(session: CommandSession, args: tuple[str, ...], **flags: Any) -> None:
 
     Put '--' before a value that begins with '-'.
     """
-    response = session.call(PUT, build_put_request(args, **flags))
+    response = session.call(PUT, build_put_request(args, **flags, read_value=sys.stdin.buffer.read))
     session.printer.print_response(response, lambda: format_put_response(session.printer, response))
 
 

@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Final
 
@@ -28,8 +29,17 @@ def parse_lease_id(text: str) -> int:
 
 
 def format_lease_id(id_: int) -> str:
-    """Formats a lease ID as etcd does: 16 hexadecimal digits, unsigned."""
-    return f"{id_ & (1 << 64) - 1:016x}"
+    """Formats a lease ID as etcdctl does, and as `parse_lease_id` reads it."""
+    return f"{id_:016x}"
+
+
+@contextmanager
+def _failing_as_bad_connection() -> Iterator[None]:
+    """Gives a failed request the exit code that etcdctl has for reading or renewing leases."""
+    try:
+        yield
+    except CtlRequestError as error:
+        raise CommandError(error.text, ExitCode.BAD_CONNECTION) from None
 
 
 @command("grant", "<ttl>")
@@ -65,14 +75,18 @@ def revoke(session: CommandSession, args: tuple[str, ...]) -> None:
 
 
 @command(
-    "timetolive", "<leaseID> [options]", switch("keys", "Also list the keys attached to the lease.")
+    "timetolive",
+    "<leaseID> [options]",
+    switch("keys", "Also list the keys attached to the lease."),
+    waits=True,
 )
 def timetolive(session: CommandSession, args: tuple[str, ...], keys: bool) -> None:
     """Show the remaining TTL of a lease."""
     if len(args) != 1:
         raise bad_arguments_error("lease timetolive command needs lease ID as argument")
     id_ = parse_lease_id(args[0])
-    response = session.call(TIME_TO_LIVE, rpc.LeaseTimeToLiveRequest(ID=id_, keys=keys))
+    with _failing_as_bad_connection():
+        response = session.call(TIME_TO_LIVE, rpc.LeaseTimeToLiveRequest(ID=id_, keys=keys))
 
     def simple() -> bytes:
         if response.grantedTTL == 0 and response.TTL == -1:
@@ -86,10 +100,11 @@ def timetolive(session: CommandSession, args: tuple[str, ...], keys: bool) -> No
     session.printer.print_response(response, simple)
 
 
-@command("list", "")
+@command("list", "", waits=True)
 def list_leases(session: CommandSession, args: tuple[str, ...]) -> None:  # noqa: ARG001
     """List all active leases."""
-    response = session.call(LEASES, rpc.LeaseLeasesRequest())
+    with _failing_as_bad_connection():
+        response = session.call(LEASES, rpc.LeaseLeasesRequest())
     session.printer.print_response(
         response,
         lambda: "".join(
@@ -128,14 +143,15 @@ def _format_renewal(id_: int, response: rpc.LeaseKeepAliveResponse) -> str:
 
 
 def _renew_forever(session: CommandSession, id_: int) -> Iterator[rpc.LeaseKeepAliveResponse]:
-    """Renews a lease every third of its TTL. Raises `CtlRequestError` after a TTL without a
+    """Renews a lease every third of its TTL. Raises `CommandError` after a TTL without a
     response.
     """
     request = rpc.LeaseKeepAliveRequest(ID=id_)
     ttl = 0
     while True:
         timeout = max(ttl, session.settings.command_timeout)
-        response = session.client.call(KEEP_ALIVE, request, timeout)
+        with _failing_as_bad_connection():
+            response = session.client.call(KEEP_ALIVE, request, timeout)
         yield response
         ttl = response.TTL
         time.sleep(max(ttl / 3, _MIN_RENEWAL_INTERVAL_S))

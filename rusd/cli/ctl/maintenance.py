@@ -120,22 +120,19 @@ def move_leader(session: CommandSession, args: tuple[str, ...]) -> None:
     except ValueError as error:
         raise bad_arguments_error(str(error)) from None
     endpoints = list(session.settings.endpoints)
-    responses = call_each_endpoint(
-        session, endpoints, lambda client: client.call(STATUS, rpc.StatusRequest())
-    )
-    leader = 0
-    leader_endpoint = ""
-    for endpoint, response in zip(endpoints, responses, strict=True):
-        if isinstance(response, CtlRequestError):
-            raise response
-        if response.leader == response.header.member_id:
-            leader = response.leader
-            leader_endpoint = endpoint
-    if not leader:
+    for endpoint in endpoints:
+        (status,) = call_each_endpoint(
+            session, [endpoint], lambda client: client.call(STATUS, rpc.StatusRequest())
+        )
+        if isinstance(status, CtlRequestError):
+            raise status
+        if (leader := status.leader) == status.header.member_id:
+            break
+    else:
         raise bad_arguments_error(f"no leader endpoint given at [{' '.join(endpoints)}]")
     request = rpc.MoveLeaderRequest(targetID=target)
     (moved,) = call_each_endpoint(
-        session, [leader_endpoint], lambda client: client.call(MOVE_LEADER, request)
+        session, [endpoint], lambda client: client.call(MOVE_LEADER, request)
     )
     if isinstance(moved, CtlRequestError):
         raise moved

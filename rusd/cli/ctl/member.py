@@ -74,7 +74,8 @@ def add(session: CommandSession, args: tuple[str, ...], learner: bool, peer_urls
     if not args:
         raise bad_arguments_error("member name not provided")
     if len(args) > 1:
-        raise bad_arguments_error("too many arguments")
+        hints = (f", did you mean --peer-urls={each}" for each in args if each.startswith("http"))
+        raise bad_arguments_error("too many arguments" + "".join(hints))
     name = args[0]
     urls = _parse_peer_urls(peer_urls)
     response = session.call(
@@ -91,7 +92,7 @@ def add(session: CommandSession, args: tuple[str, ...], learner: bool, peer_urls
             f"Member {response.member.ID:16x} added to cluster {response.header.cluster_id:16x}\n\n"
             f'ETCD_NAME="{name}"\n'
             f'ETCD_INITIAL_CLUSTER="{",".join(initial_cluster)}"\n'
-            f'ETCD_INITIAL_ADVERTISE_PEER_URLS="{",".join(response.member.peerURLs)}"\n'
+            f'ETCD_INITIAL_ADVERTISE_PEER_URLS="{peer_urls}"\n'
             'ETCD_INITIAL_CLUSTER_STATE="existing"\n'
         )
 
@@ -153,7 +154,7 @@ def _parse_peer_urls(text: str) -> list[str]:
         raise bad_arguments_error("member peer urls not provided")
     urls = text.split(",")
     for each in urls:
-        if not each.startswith(("http://", "https://", "unix://", "unixs://")):
+        if not each.strip().startswith(("http://", "https://", "unix://", "unixs://")):
             raise CommandError(f"URL scheme must be http, https, unix, or unixs: {each}")
     return urls
 

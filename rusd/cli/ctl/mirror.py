@@ -14,9 +14,10 @@ from rusd.cli.ctl.adapter import CtlClient
 from rusd.cli.ctl.base import command
 from rusd.cli.ctl.errors import CommandError, bad_arguments_error
 from rusd.cli.ctl.flags import INT, TEXT, UINT, flag, switch
+from rusd.cli.ctl.global_flags import FOREVER_S
 from rusd.cli.ctl.session import CommandSession, connect_client
 from rusd.cli.ctl.watch import CtlWatch, cancel_reason
-from rusd.client.methods import RANGE, TXN
+from rusd.client.methods import PUT, RANGE, TXN
 from rusd.pb import kv_pb2 as kv
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.ranges import prefix_end
@@ -62,7 +63,7 @@ def make_mirror(
         raise bad_arguments_error("make-mirror takes one destination argument")
     if dest_prefix and no_dest_prefix:
         raise bad_arguments_error(
-            "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time"
+            "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one"
         )
     destination = connect_client(
         session.settings._replace(
@@ -73,8 +74,10 @@ def make_mirror(
             user=dest_user,
             password=dest_password,
             insecure_transport=dest_insecure_transport,
+            insecure_skip_tls_verify=False,
             auth_jwt_token="",
-        )
+        ),
+        "Destination Password: ",
     )
     source_prefix = os.fsencode(prefix)
     destination_prefix = b"" if no_dest_prefix else os.fsencode(dest_prefix) or source_prefix
@@ -130,11 +133,12 @@ class _Mirror:
         end = prefix_end(self._source_prefix)
         revision = 0
         while True:
-            response = self._source.call(
-                RANGE, rpc.RangeRequest(key=key, range_end=end, limit=_PAGE_SIZE, revision=revision)
-            )
+            request = rpc.RangeRequest(key=key, range_end=end, limit=_PAGE_SIZE, revision=revision)
+            response = self._source.call(RANGE, request, FOREVER_S)
             revision = revision or response.header.revision
-            self._write(self._put_op(each) for each in response.kvs)
+            for each in response.kvs:  # one by one, because the destination's limits are unknown
+                self._destination.call(PUT, self._put_request(each), FOREVER_S)
+                self._write_count += 1
             if not response.more:
                 return revision
             key = response.kvs[-1].key + b"\0"
@@ -156,21 +160,17 @@ class _Mirror:
         pending = list(operations)
         for start in range(0, len(pending), self._max_txn_ops):
             batch = pending[start : start + self._max_txn_ops]
-            self._destination.call(TXN, rpc.TxnRequest(success=batch))
+            self._destination.call(TXN, rpc.TxnRequest(success=batch), FOREVER_S)
             self._write_count += len(batch)
 
     def _event_to_op(self, event: kv.Event) -> rpc.RequestOp:
         if event.type == kv.Event.PUT:
-            return self._put_op(event.kv)
+            return rpc.RequestOp(request_put=self._put_request(event.kv))
         deletion = rpc.DeleteRangeRequest(key=self._destination_key(event.kv.key))
         return rpc.RequestOp(request_delete_range=deletion)
 
-    def _put_op(self, key_value: kv.KeyValue) -> rpc.RequestOp:
-        return rpc.RequestOp(
-            request_put=rpc.PutRequest(
-                key=self._destination_key(key_value.key), value=key_value.value
-            )
-        )
+    def _put_request(self, key_value: kv.KeyValue) -> rpc.PutRequest:
+        return rpc.PutRequest(key=self._destination_key(key_value.key), value=key_value.value)
 
     def _destination_key(self, key: bytes) -> bytes:
         return self._destination_prefix + key.removeprefix(self._source_prefix)

@@ -19,6 +19,13 @@ from rusd.pb.fields import is_repeated
 
 SimpleFormatter = Callable[[], str | bytes]
 """A function that returns a command's output for `--write-out=simple`."""
+_MEMBER_RESPONSES: Final = (
+    rpc.MemberAddResponse,
+    rpc.MemberListResponse,
+    rpc.MemberPromoteResponse,
+    rpc.MemberRemoveResponse,
+    rpc.MemberUpdateResponse,
+)
 
 
 class Printer:
@@ -39,9 +46,7 @@ class Printer:
         click.echo(simple(), nl=False)
 
     def print_watch_response(self, response: rpc.WatchResponse) -> None:
-        """Prints the events or the progress notification in a WatchResponse."""
-        if not response.events and not response.canceled:
-            click.echo(f"progress notify: {response.header.revision}\n", nl=False)
+        """Prints the events in a WatchResponse."""
         for event in response.events:
             click.echo(f"{kv.Event.EventType.Name(event.type)}\n", nl=False)
             if event.HasField("prev_kv"):
@@ -72,7 +77,15 @@ class JsonPrinter(Printer):
 
     def print_response(self, response: Message, simple: SimpleFormatter) -> None:
         del simple
-        click.echo(encode_go_json(_response_to_dict(response)), nl=False)
+        document = _response_to_dict(response)
+        if self.hexadecimal and isinstance(
+            response, _MEMBER_RESPONSES
+        ):  # jq would round the 64-bit numbers
+            for name in ("cluster_id", "member_id"):
+                document["header"][name] = f"{document['header'][name]:x}"
+            for member in filter(None, (document.get("member"), *document["members"])):
+                member["ID"] = f"{member['ID']:x}"
+        click.echo(encode_go_json(document), nl=False)
 
     def print_watch_response(self, response: rpc.WatchResponse) -> None:
         view = {
@@ -122,6 +135,7 @@ class ProtobufPrinter(Printer):
         click.echo(response.SerializeToString(deterministic=True), nl=False)
 
     def print_watch_response(self, response: rpc.WatchResponse) -> None:
+        response.ClearField("watch_id")  # Go's client hides it
         click.echo(response.SerializeToString(deterministic=True), nl=False)
 
     def print_endpoints(self, table: TextTable, rows: Sequence[Mapping[str, Any]]) -> None:

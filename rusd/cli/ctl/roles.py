@@ -48,7 +48,7 @@ def _format_permission(permission: auth.Permission) -> bytes:
     if permission.range_end == _OPEN_RANGE_END:
         return b"\t[" + permission.key + b", <open ended>"
     text = b"\t[" + permission.key + b", " + permission.range_end + b")"
-    if permission.range_end == prefix_end(permission.key):
+    if permission.range_end == prefix_end(permission.key) and permission.key:
         text += b" (prefix " + permission.key + b")"
     return text
 
@@ -96,11 +96,13 @@ def _range_from_arguments(args: list[bytes], prefix: bool, from_key: bool) -> tu
     if prefix and from_key:
         raise bad_arguments_error("--from-key and --prefix flags are mutually exclusive")
     key = args[0]
+    if not key:  # etcdctl ignores the range end then
+        return b"\0", _OPEN_RANGE_END if prefix or from_key else b""
     if prefix or from_key:
         if len(args) > 1:
             text = "--prefix" if prefix else "--from-key"
             raise bad_arguments_error(f"unexpected endkey argument with {text} flag")
-        return key or b"\0", prefix_end(key) if prefix else _OPEN_RANGE_END
+        return key, prefix_end(key) if prefix else _OPEN_RANGE_END
     return key, args[1] if len(args) > 1 else b""
 
 
@@ -140,11 +142,11 @@ def revoke_permission(
     )
 
     def simple() -> bytes:
-        subject = b"key " + key
+        subject = b"key " + keys[0]
         if end == _OPEN_RANGE_END:
-            subject = b"range [" + key + b", <open ended>"
+            subject = b"range [" + keys[0] + b", <open ended>"
         elif end:
-            subject = b"range [" + key + b", " + end + b")"
+            subject = b"range [" + keys[0] + b", " + end + b")"
         return b"Permission of " + subject + f" is revoked from role {name}\n".encode()
 
     session.printer.print_response(response, simple)
@@ -159,4 +161,5 @@ role = group(
     list_roles,
     grant_permission,
     revoke_permission,
+    waits=True,
 )

@@ -2,6 +2,8 @@
 first use.
 """
 
+import os
+import signal
 import sys
 from functools import cached_property
 from typing import TYPE_CHECKING, Self, TypeVar
@@ -9,8 +11,9 @@ from typing import TYPE_CHECKING, Self, TypeVar
 import click
 
 from rusd.cli.ctl.errors import CommandError, CtlRequestError, ExitCode
-from rusd.cli.ctl.global_flags import GLOBAL_FLAGS, GlobalFlags, env_variable_name
+from rusd.cli.ctl.global_flags import FOREVER_S, GLOBAL_FLAGS, GlobalFlags, env_variable_name
 from rusd.cli.ctl.printers import Printer, make_printer
+from rusd.cli.process import die_of
 from rusd.client.methods import Method, Request, Response
 from rusd.config.go_literals import format_bool, format_duration
 
@@ -23,19 +26,27 @@ T = TypeVar("T")
 class CommandSession:
     """Gives a command its global flags, printer and client, and closes the client on exit."""
 
-    def __init__(self, settings: GlobalFlags) -> None:
+    def __init__(self, settings: GlobalFlags, *, waits: bool = False) -> None:
+        """With `waits`, `call` has no timeout unless --command-timeout is given."""
         self._flags = settings
+        self._timeout_s = FOREVER_S if waits and not settings.command_timeout_given else None
         self._client: CtlClient | None = None
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
-        """Closes the client, and converts a `CtlRequestError` into a `CommandError`."""
+        """Closes the client, and converts the errors of any command to `CommandError`."""
         if self._client is not None:
             self._client.close()
         if isinstance(error, CtlRequestError):
             raise CommandError(error.text) from None
+        if isinstance(error, UnicodeEncodeError):  # from a protobuf string, such as a user name
+            raise CommandError("an argument or the input is not valid UTF-8") from None
+        if isinstance(error, BrokenPipeError):  # as in `get --prefix "" | head`
+            die_of(signal.SIGPIPE)
+        if isinstance(error, OSError):
+            raise CommandError(str(error)) from None
 
     @cached_property
     def settings(self) -> GlobalFlags:
@@ -65,7 +76,7 @@ class CommandSession:
 
     def call(self, method: Method[Request, Response], request: Request) -> Response:
         """Sends a unary request with the command's timeout. Raises `CtlRequestError`."""
-        return self.client.call(method, request)
+        return self.client.call(method, request, self._timeout_s)
 
     def call_and_print(
         self, method: Method[Request, Response], request: Request, message: str
@@ -77,22 +88,22 @@ class CommandSession:
         self.printer.print_response(response, lambda: message)
 
 
-def resolve_credentials(settings: GlobalFlags) -> tuple[str, str]:
+def resolve_credentials(settings: GlobalFlags, prompt: str = "Password: ") -> tuple[str, str]:
     """Returns the user name and password, prompting for the password if the flags lack it."""
-    user = settings.user
+    user = "" if settings.auth_jwt_token else settings.user
     password = settings.password
     if user and not password:
         user, colon, password = user.partition(":")
         if not colon:
-            password = prompt_password("Password: ")
+            password = prompt_password(prompt)
     return user, password
 
 
-def connect_client(settings: GlobalFlags) -> "CtlClient":
+def connect_client(settings: GlobalFlags, prompt: str = "Password: ") -> "CtlClient":
     """Returns a new client, authenticated if the flags name a user. Raises `CommandError`."""
     from rusd.cli.ctl.adapter import CtlClient  # `rusd healthcheck` must not load grpcio
 
-    user, password = resolve_credentials(settings)
+    user, password = resolve_credentials(settings, prompt)
     try:
         client = CtlClient(settings)
     except (OSError, ValueError) as error:
@@ -119,7 +130,13 @@ def prompt_password(prompt: str) -> str:
         )
         return password
     click.echo(prompt)
-    return sys.stdin.readline().rstrip("\r\n")
+    return read_password_line()
+
+
+def read_password_line() -> str:
+    """Reads one line from stdin. It does not read ahead: the rest may be for another command."""
+    stream = getattr(sys.stdin.buffer, "raw", sys.stdin.buffer)
+    return os.fsdecode(stream.readline()).rstrip("\r\n")
 
 
 def _lowercase_reason(error: OSError) -> str:

@@ -11,7 +11,13 @@ import click
 from click.termui import progressbar
 
 from rusd.cli.ctl.base import command, group
-from rusd.cli.ctl.errors import CommandError, bad_arguments_error, unsupported_format_error
+from rusd.cli.ctl.errors import (
+    CommandError,
+    CtlRequestError,
+    ExitCode,
+    bad_arguments_error,
+    unsupported_format_error,
+)
 from rusd.cli.ctl.flags import TEXT, UINT, CtlFlag, flag, switch
 from rusd.cli.ctl.printers import encode_go_json
 from rusd.cli.ctl.session import CommandSession
@@ -108,9 +114,13 @@ def save(session: CommandSession, args: tuple[str, ...], fence: bool) -> None:
             download(
                 responses(), path, lambda size: stack.enter_context(progress_bar("Saving", size))
             )
-        except (DigestError, OSError) as error:
-            raise CommandError(str(error)) from None
-    click.echo(f"Snapshot saved at {path}", err=is_stream(path))
+        except (CtlRequestError, DigestError, OSError) as error:
+            raise CommandError(str(error), ExitCode.INTERRUPTED) from None
+        except CommandError as error:
+            if error.exit_code == ExitCode.BAD_CONNECTION:  # the login has failed
+                raise CommandError(error.message, ExitCode.INTERRUPTED) from None
+            raise
+    click.echo(f"Snapshot saved at {args[0]}", err=is_stream(path))
 
 
 @command("status", "<filename>", _SKIP_HASH_CHECK_FLAG)

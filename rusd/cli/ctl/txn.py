@@ -4,7 +4,6 @@ import os
 import re
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from typing import Any, Final
 
 import click
@@ -16,11 +15,14 @@ from rusd.cli.ctl.flags import switch
 from rusd.cli.ctl.printers import Printer
 from rusd.cli.ctl.session import CommandSession
 from rusd.client.methods import TXN
-from rusd.config.go_literals import parse_int, unquote
+from rusd.config.go_literals import parse_int, quote, unquote
 from rusd.pb import rpc_pb2 as rpc
 
-_WORD_PATTERN: Final = re.compile(r"\"(?:\\.|[^\"\\])*\"|'[^']*'|[^'\"\s]\S*[^'\"\s]?")
-_COMPARE_PATTERN: Final = re.compile(r'(\w+)\("((?:\\.|[^"\\])*)"\)\s*(\S+)\s*"((?:\\.|[^"\\])*)"')
+_WORD_PATTERN: Final = re.compile(r""""(?:\\.|[^"\\])*"|'[^']*'|[^'"\t\n\f\r ][^\t\n\f\r ]*""")
+"""Only ASCII white space separates words."""
+_QUOTED: Final = r'("(?:\\.|[^"\\])*"|`[^`]*`)'
+_COMPARE_PATTERN: Final = re.compile(rf"([^(]*)\((?:\s*{_QUOTED}(?:\)\s+(\S+)(?:\s+{_QUOTED})?)?)?")
+"""Matches as much of `target("key") operator "value"` as there is."""
 _COMPARE_OPERATORS: Final = {
     "=": rpc.Compare.EQUAL,
     "!=": rpc.Compare.NOT_EQUAL,
@@ -54,35 +56,44 @@ def _invalid_input_error(text: str) -> CommandError:
     return CommandError(text, ExitCode.INVALID_INPUT)
 
 
+def _unquote(word: str) -> bytes:
+    """Decodes a Go string literal. Raises `CommandError`."""
+    if word[0] == "`":
+        return os.fsencode(word[1:-1])
+    try:
+        # `unquote` lacks the escapes with eight digits.
+        text = re.sub(
+            r"\\U([0-9a-fA-F]{8})|\\.",
+            lambda m: "".join(f"\\{b:03o}" for b in chr(int(m[1], 16)).encode()) if m[1] else m[0],
+            word[1:-1],
+        )
+        return unquote(text)
+    except (ValueError, OverflowError):
+        raise _invalid_input_error("invalid syntax") from None
+
+
 def split_quoted(line: str) -> list[str]:
-    """Splits a line into words. Quoted words may contain spaces, and double quotes allow
-    escapes.
+    """Splits a line into words. Quoted words may contain spaces, and double quotes allow escapes.
+    Raises `CommandError`.
     """
-    args = []
-    for each in _WORD_PATTERN.findall(line):
-        word = each
-        if each[0] == "'":
-            word = each[1:-1]
-        elif each[0] == '"':
-            with suppress(ValueError):
-                word = os.fsdecode(unquote(each[1:-1]))
-        args.append(word)
-    return args
+    words: list[str] = _WORD_PATTERN.findall(line)
+    return [
+        os.fsdecode(_unquote(each)) if each[0] == '"' else each[1:-1] if each[0] == "'" else each
+        for each in words
+    ]
 
 
 def parse_compare(line: str) -> rpc.Compare:
     """Parses a comparison such as `mod("key") > "0"`. Raises `CommandError`."""
-    match = _COMPARE_PATTERN.fullmatch(line.strip())
+    match = _COMPARE_PATTERN.match(line)
     if match is None:
-        target_name, bracket, _ = line.strip().partition("(")
-        detail = f'; got {target_name}("")  ""' if bracket else ""
-        raise _invalid_input_error(f"malformed comparison: {line}{detail}")
-    target, quoted_key, operator, quoted_value = match.groups()
-    try:
-        key = unquote(quoted_key)
-        value = unquote(quoted_value)
-    except ValueError:
-        raise _invalid_input_error(f"malformed comparison: {line}") from None
+        raise _invalid_input_error(f"malformed comparison: {line}")
+    target, quoted_key, operator, quoted_value = match.groups("")
+    key = _unquote(quoted_key or '""')
+    if not quoted_value:
+        got = f'{target}({quote(key)}) {operator} ""'
+        raise _invalid_input_error(f"malformed comparison: {line}; got {got}")
+    value = _unquote(quoted_value)
     if operator not in _COMPARE_OPERATORS:
         raise _invalid_input_error(f"malformed comparison: {line} (unknown operator {operator})")
     comparison = rpc.Compare(key=key, result=_COMPARE_OPERATORS[operator])
@@ -95,10 +106,10 @@ def parse_compare(line: str) -> rpc.Compare:
             setattr(
                 comparison,
                 field,
-                parse_int(value.decode(errors="replace"), 16 if target == "lease" else 0),
+                parse_int(value.decode(errors="replace"), 16 if target == "lease" else 10),
             )
-        except ValueError as error:
-            raise _invalid_input_error(f"malformed comparison: {line} ({error})") from None
+        except ValueError:
+            raise _invalid_input_error(f"invalid txn compare request: {line}") from None
     else:
         raise _invalid_input_error(f"malformed comparison: {line} (unknown target {target})")
     return comparison
@@ -109,14 +120,17 @@ def parse_request_op(line: str) -> rpc.RequestOp:
     args = split_quoted(line)
     if len(args) < 2:
         raise _invalid_input_error(f"invalid txn compare request: {line}")
-    name, *rest = args
-    if name not in _REQUEST_TYPES:
+    word, *rest = args
+    name = next((each for each in _REQUEST_TYPES if word and each.startswith(word)), None)
+    if name is None:
         raise _invalid_input_error(f"invalid txn request: {line}")
     field, ctl_command, build_request = _REQUEST_TYPES[name]
     try:
         arguments = ctl_command.parse_arguments(rest)
     except CommandError:
         raise _invalid_input_error(f"invalid txn request: {line}") from None
+    if arguments.get("at"):
+        raise _invalid_input_error(f"invalid txn request: {line} (use --rev instead of --at)")
     return rpc.RequestOp(**{field: build_request(**arguments)})
 
 
@@ -124,10 +138,10 @@ def _read_section(interactive: bool, prompt: str) -> Iterator[str]:
     """Yields the lines of stdin up to an empty one. Raises `CommandError` at the end of input."""
     if interactive:
         click.echo(prompt)
-    for line in iter(sys.stdin.readline, ""):
-        if not line.strip("\n"):
+    while (data := sys.stdin.buffer.readline()).endswith(b"\n"):
+        if not (line := os.fsdecode(data).strip()):
             return
-        yield line.strip("\n")
+        yield line
     raise _invalid_input_error("EOF")
 
 
@@ -147,7 +161,10 @@ def format_txn_response(printer: Printer, response: rpc.TxnResponse) -> bytes:
 
 
 @command(
-    "txn", "[options]", switch("interactive", "Prompt for each part of the transaction.", short="i")
+    "txn",
+    "[options]",
+    switch("interactive", "Prompt for each part of the transaction.", short="i"),
+    waits=True,
 )
 def txn(session: CommandSession, args: tuple[str, ...], interactive: bool) -> None:
     """Run a transaction that is read from standard input.
@@ -157,6 +174,7 @@ def txn(session: CommandSession, args: tuple[str, ...], interactive: bool) -> No
     """
     if args:
         raise bad_arguments_error("txn command does not accept argument")
+    _ = session.client  # a password comes first in the input
     txn_request = rpc.TxnRequest()
     txn_request.compare.extend(map(parse_compare, _read_section(interactive, "compares:")))
     txn_request.success.extend(

@@ -1,6 +1,5 @@
 """The `user` commands: add, delete, get, list, passwd, grant-role and revoke-role."""
 
-import sys
 from functools import partial
 
 import click
@@ -9,7 +8,7 @@ from rusd.cli.ctl.base import command, group
 from rusd.cli.ctl.errors import bad_arguments_error
 from rusd.cli.ctl.flags import TEXT, flag, switch
 from rusd.cli.ctl.roles import format_role
-from rusd.cli.ctl.session import CommandSession, prompt_password
+from rusd.cli.ctl.session import CommandSession, prompt_password, read_password_line
 from rusd.client import methods
 from rusd.pb import auth_pb2 as auth
 from rusd.pb import rpc_pb2 as rpc
@@ -29,7 +28,7 @@ def _user_name_argument(args: tuple[str, ...], subcommand: str) -> str:
 
 def _read_new_password(user: str, interactive: bool) -> str:
     if not interactive:
-        return sys.stdin.readline().split("\n")[0].strip()
+        return read_password_line().strip()
     first = prompt_password(f"Password of {user}: ")
     if not first:
         raise bad_arguments_error("empty password")
@@ -156,4 +155,5 @@ user = group(
     passwd,
     grant_role,
     revoke_role,
+    waits=True,
 )

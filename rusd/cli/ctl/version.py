@@ -9,6 +9,6 @@ from rusd.cli.ctl.session import CommandSession
 
 @command("version", "")
 def version(session: CommandSession, args: tuple[str, ...]) -> None:  # noqa: ARG001
-    """Print the versions of rusd ctl and of the etcd API."""
-    click.echo(f"rusd ctl version: {rusd.__version__}")
+    """Print the etcdctl version that this command matches. `rusd --version` prints rusd's."""
+    click.echo(f"etcdctl version: {rusd.ETCD_VERSION}")
     click.echo(f"API version: {'.'.join(rusd.ETCD_VERSION.split('.')[:2])}")

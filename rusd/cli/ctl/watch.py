@@ -1,7 +1,7 @@
 """The `watch` command, which prints events as they arrive, or runs a program for each."""
 
 import os
-import subprocess
+import signal
 import sys
 import threading
 from collections.abc import Iterator, Sequence
@@ -13,12 +13,13 @@ from rusd.cli.ctl.adapter import CtlClient
 from rusd.cli.ctl.base import as_bytes, command
 from rusd.cli.ctl.errors import CommandError, CtlRequestError, ExitCode, bad_arguments_error
 from rusd.cli.ctl.flags import INT, flag, switch
-from rusd.cli.ctl.global_flags import WATCH_KEY_VARIABLE, WATCH_RANGE_END_VARIABLE
+from rusd.cli.ctl.global_flags import FOREVER_S, WATCH_KEY_VARIABLE, WATCH_RANGE_END_VARIABLE
 from rusd.cli.ctl.session import CommandSession
 from rusd.cli.ctl.txn import split_quoted
+from rusd.cli.process import run_program
 from rusd.client.errors import ClientError
 from rusd.client.runtime import run
-from rusd.client.watch_stream import Subscription, WatchMultiplexer
+from rusd.client.watch_stream import WatchMultiplexer
 from rusd.config.go_literals import quote
 from rusd.pb import kv_pb2 as kv
 from rusd.pb import rpc_pb2 as rpc
@@ -34,18 +35,20 @@ class CtlWatch:
     """
 
     def __init__(self, client: CtlClient, create: rpc.WatchCreateRequest) -> None:
-        """Prepares a watch for the request `create`, which is sent when iteration starts."""
+        """Starts a watch, and waits without a timeout until a member has confirmed or rejected it.
+        Raises `CtlRequestError`.
+        """
         self._client = client
-        self._create_request = create
         self._stream = WatchMultiplexer(client.transport)
-        self._subscription: Subscription | None = None
+        with client.translate_errors():
+            self._subscription = run(self._stream.subscribe(create, FOREVER_S))
 
     def __iter__(self) -> Iterator[rpc.WatchResponse]:
-        """Starts the watch, and yields each WatchResponse. If the server cancels the watch, that
-        response is yielded last. Raises `CtlRequestError`.
+        """Yields each WatchResponse. If the server cancels the watch, that response is yielded
+        last. Raises `CtlRequestError`.
         """
+        subscription = self._subscription
         with self._client.translate_errors():
-            subscription = self._subscription = run(self._stream.subscribe(self._create_request))
             try:
                 while (response := run(self._stream.take(subscription, None))) is not None:
                     yield response
@@ -60,20 +63,19 @@ class CtlWatch:
         """Requests a progress notification, which the iterator yields like any other watch
         response.
         """
-        if self._subscription is not None:
-            self._stream.request_progress(self._subscription)
+        self._stream.request_progress(self._subscription)
 
 
 def build_watch_request(
     args: Sequence[str], *, prefix: bool, prev_kv: bool, progress_notify: bool, rev: int
 ) -> rpc.WatchCreateRequest:
     """Builds the request for the arguments and flags of `watch`. Raises `CommandError`."""
-    if not 1 <= len(args) <= 2:
+    if not args:
         raise bad_arguments_error(_BAD_ARGUMENT_COUNT_ERROR)
-    if prefix and len(args) > 1:
+    if prefix and len(args) == 2:
         raise bad_arguments_error("`range_end` and `--prefix` are mutually exclusive")
     key, *ends = as_bytes(args)
-    end = ends[0] if ends else b""
+    end = ends[0] if len(ends) == 1 else b""  # etcdctl ignores two or more
     return rpc.WatchCreateRequest(
         key=(key or b"\0") if prefix else key,
         range_end=prefix_end(key) if prefix else end,
@@ -99,10 +101,16 @@ def watch(session: CommandSession, args: tuple[str, ...], interactive: bool, **f
     The program gets ETCD_WATCH_REVISION, ETCD_WATCH_EVENT_TYPE, ETCD_WATCH_KEY and ETCD_WATCH_VALUE
     in its environment. ETCDCTL_WATCH_KEY and ETCDCTL_WATCH_RANGE_END can replace the arguments.
     """
+    if (end := os.environ.get(WATCH_RANGE_END_VARIABLE)) and not os.environ.get(WATCH_KEY_VARIABLE):
+        raise bad_arguments_error(
+            f"{WATCH_KEY_VARIABLE} is empty but got {WATCH_RANGE_END_VARIABLE}={quote(end)}"
+        )
     if interactive:
         _run_interactive(session)
     keys, program = _split_keys_and_program(args)
-    _print_events(session, CtlWatch(session.client, build_watch_request(keys, **flags)), program)
+    request = build_watch_request(keys, **flags)
+    _print_events(session, CtlWatch(session.client, request), program)
+    raise CommandError("watch is canceled by the server", ExitCode.INTERRUPTED)
 
 
 def _split_keys_and_program(args: tuple[str, ...]) -> tuple[list[str], list[str]]:
@@ -128,15 +136,13 @@ def _split_keys_and_program(args: tuple[str, ...]) -> tuple[list[str], list[str]
 
 
 def _print_events(session: CommandSession, watcher: CtlWatch, program: list[str]) -> None:
-    """Prints the events and runs the program for each. Raises `CommandError` if the server cancels
-    the watch.
-    """
+    """Prints the events and runs the program for each, until the server cancels the watch."""
     for response in watcher:
         if response.canceled:
             click.echo(f"watch was canceled ({cancel_reason(response)})", err=True)
+        elif not response.events:
+            click.echo(f"progress notify: {response.header.revision}")
         session.printer.print_watch_response(response)
-        if response.canceled:
-            raise CommandError("watch is canceled by the server", ExitCode.INTERRUPTED)
         if program:
             for event in response.events:
                 _run_program(program, response.header.revision, event)
@@ -159,15 +165,8 @@ def _run_program(args: list[str], revision: int, event: kv.Event) -> None:
         "ETCD_WATCH_KEY": quote(event.kv.key),
         "ETCD_WATCH_VALUE": quote(event.kv.value),
     }
-    sys.stdout.flush()
-    try:
-        code = subprocess.run(args, env={**os.environ, **variables}, check=False).returncode
-        reason = f"exit status {code}" if code else ""
-    except OSError as error:
-        reason = f'exec: "{args[0]}": {(error.strerror or "").lower()}'
-    if reason:
-        quoted = " ".join(map(quote, args))
-        click.echo(f"command [{quoted}] error ({reason})", err=True)
+    if failure := run_program(args, variables):
+        click.echo(f"command [{' '.join(map(quote, args))}] error ({failure.reason})", err=True)
         raise CommandError
 
 
@@ -177,40 +176,45 @@ def _run_interactive(session: CommandSession) -> None:
     """
     _ = session.client
     watchers: list[CtlWatch] = []
-
     input_ended = threading.Event()
 
-    def follow(watcher: CtlWatch) -> None:
+    def follow(watcher: CtlWatch, program: list[str]) -> None:
+        """A failure stops the process, although its main thread is reading stdin."""
         try:
-            _print_events(session, watcher, [])
+            _print_events(session, watcher, program)
+        except BrokenPipeError:
+            os._exit(128 + signal.SIGPIPE)
         except (CtlRequestError, CommandError) as error:
             if not input_ended.is_set():
-                click.echo(f"Error: {error}", err=True)
+                CommandError(str(error)).show()
+                os._exit(ExitCode.ERROR)
 
-    for text in iter(sys.stdin.readline, ""):
+    for line in iter(sys.stdin.buffer.readline, b""):
+        text = os.fsdecode(line)
         args = split_quoted(text)
-        if args == ["progress"]:
+        if args[:1] == ["progress"]:
             for each in watchers:
                 each.request_progress()
         elif not args:
             click.echo("Invalid command:  (watch and progress supported)", err=True)
         elif args[0] != "watch":
             click.echo(f"Invalid command {text.strip()} (only support watch)", err=True)
-        elif len(args) == 1:
+        elif len(args) == 1 and not os.environ.get(WATCH_KEY_VARIABLE):
             reason = "command type or key is not provided"
             click.echo(f"Invalid command {text.strip()} ({reason})", err=True)
         else:
             try:
-                arguments = watch.parse_arguments(args[1:])
-                arguments.pop("interactive")
-                watcher = CtlWatch(
-                    session.client, build_watch_request(arguments.pop("args"), **arguments)
-                )
+                flags = watch.parse_arguments(args[1:])
             except CommandError as error:
-                reason = error.message
-                click.echo(f"Invalid command {text.strip()} ({reason})", err=True)
+                raise bad_arguments_error(error.message) from None
+            del flags["interactive"]
+            keys, program = _split_keys_and_program(flags.pop("args"))
+            try:
+                request = build_watch_request(keys, **flags)
+            except CommandError as error:
+                click.echo(f"Invalid command {text.strip()} ({error.message})", err=True)
                 continue
-            watchers.append(watcher)
-            threading.Thread(target=follow, args=(watcher,), daemon=True).start()
+            watchers.append(CtlWatch(session.client, request))
+            threading.Thread(target=follow, args=(watchers[-1], program), daemon=True).start()
     input_ended.set()
     raise CommandError("error reading watch request line: EOF", ExitCode.INVALID_INPUT)
