@@ -11,7 +11,7 @@ import click
 
 from rusd import COMPILE_REMEDY
 from rusd.cli.ctl.adapter import DEADLINE_EXCEEDED_TEXT, CtlClient
-from rusd.cli.ctl.base import command
+from rusd.cli.ctl.base import command, reject_arguments
 from rusd.cli.ctl.errors import CommandError, CtlRequestError, unsupported_format_error
 from rusd.cli.ctl.prefix_quotas import check_prefix_quotas, describe_largest_prefix
 from rusd.cli.ctl.printers import encode_go_json
@@ -38,12 +38,13 @@ _CATCH_UP_POLL_S: Final = 0.05
 
 
 @command("doctor", "")
-def doctor(session: CommandSession, args: tuple[str, ...]) -> None:  # noqa: ARG001
+def doctor(session: CommandSession, args: tuple[str, ...]) -> None:
     """Diagnose a running cluster and list problems by severity.
 
     Queries all --endpoints, and shows which checks passed, failed or could not run. The exit status
     is 1 if there is any finding.
     """
+    reject_arguments(args)
     if session.printer.name not in ("simple", "json"):
         raise unsupported_format_error(session.printer.name)
     settings = session.settings

@@ -4,29 +4,38 @@ import json
 
 import click
 
-from rusd.cli.ctl.base import command
+from rusd.cli.ctl.base import command, reject_arguments
 from rusd.cli.ctl.connectivity import EndpointUnreachableError, http_get
-from rusd.cli.ctl.errors import CommandError
-from rusd.cli.ctl.flags import TEXT, CtlFlagType, flag, switch
+from rusd.cli.ctl.errors import CommandError, bad_arguments_error
+from rusd.cli.ctl.flags import LIST, CtlFlag, CtlFlagType, flag, switch
+from rusd.cli.ctl.global_flags import GlobalFlags
 from rusd.cli.ctl.session import CommandSession
 
 
 @command(
     "healthcheck",
     "",
-    flag("endpoint", TEXT, "http://127.0.0.1:2379", "Client URL of the member."),
+    # ETCDCTL_ENDPOINTS does not apply: another member's fault must not restart this container.
+    CtlFlag(("--endpoint", "--endpoints"), LIST, "http://127.0.0.1:2379", "Client URLs to check."),
     flag("timeout", CtlFlagType("seconds", float), 5.0, "Seconds to wait for a response."),
     switch("allow-learner", "Count a learner as healthy, although it rejects writes."),
 )
 def healthcheck(
     session: CommandSession,
-    args: tuple[str, ...],  # noqa: ARG001
-    endpoint: str,
+    args: tuple[str, ...],
+    endpoint: tuple[str, ...],
     timeout: float,
     allow_learner: bool,
 ) -> None:
     """Exit with 0 if the member serves reads and writes, else with 1."""
-    settings = session.settings._replace(command_timeout=timeout)
+    reject_arguments(args)
+    if not endpoint:
+        raise bad_arguments_error("--endpoint is empty")
+    for each in endpoint:
+        _check(each, session.settings._replace(command_timeout=timeout), allow_learner)
+
+
+def _check(endpoint: str, settings: GlobalFlags, allow_learner: bool) -> None:
 
     def get(path: str) -> tuple[int, bytes]:
         try:

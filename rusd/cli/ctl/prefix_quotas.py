@@ -10,7 +10,7 @@ from typing import Any, Final, Literal, cast
 import click
 
 from rusd.cli.ctl.adapter import CtlClient
-from rusd.cli.ctl.base import as_bytes, command, group
+from rusd.cli.ctl.base import as_bytes, command, group, reject_arguments
 from rusd.cli.ctl.diff_format import format_key
 from rusd.cli.ctl.errors import CtlRequestError, bad_arguments_error
 from rusd.cli.ctl.flags import UINT, CtlFlagType, flag, switch
@@ -209,8 +209,9 @@ def set_quota(session: CommandSession, args: tuple[str, ...], yes: bool, **setti
 
 
 @command("list", "")
-def list_quotas(session: CommandSession, args: tuple[str, ...]) -> None:  # noqa: ARG001
+def list_quotas(session: CommandSession, args: tuple[str, ...]) -> None:
     """Show each quota's usage and limits."""
+    reject_arguments(args)
     _print_quotas(session, session.call(_LIST_METHOD, pb.QuotaListRequest()))
 
 

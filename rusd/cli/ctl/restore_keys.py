@@ -14,7 +14,7 @@ from rusd.cli.ctl.flags import TEXT, TIME_SPEC_HELP, UINT, flag, switch
 from rusd.cli.ctl.insight import before_and_after, changed_key, fetch_diff, prefix_argument
 from rusd.cli.ctl.session import CommandSession
 from rusd.cli.ctl.time_spec import parse_time_spec
-from rusd.client.methods import LEASES, TXN
+from rusd.client.methods import TIME_TO_LIVE, TXN
 from rusd.pb import insight_pb2 as pb
 from rusd.pb import rpc_pb2 as rpc
 
@@ -29,13 +29,12 @@ _MAX_LISTED_KEYS: Final = 50
 
 
 class KeyRestoreOp(NamedTuple):
-    """The write that restores one key, the comparison that guards it against concurrent changes,
-    and its size in bytes.
+    """The write that restores one key, and the comparison that guards it against concurrent
+    changes.
     """
 
     guard: rpc.Compare
     operation: rpc.RequestOp
-    size_bytes: int
 
 
 @command(
@@ -74,10 +73,15 @@ def restore(
             raise CommandError(
                 f"more than {_MAX_RESTORED_KEYS} keys differ: restore longer prefixes one by one"
             )
-    leases = {each.ID for each in session.call(LEASES, rpc.LeaseLeasesRequest()).leases}
+    # Listing all leases would need permission to read the keys of other users.
+    expired = {
+        lease
+        for lease in {each.after.lease for each in differences} - {0}
+        if not session.call(TIME_TO_LIVE, rpc.LeaseTimeToLiveRequest(ID=lease)).grantedTTL
+    }
     missing_leases = 0
     for each in differences:
-        if each.after.lease not in (0, *leases):
+        if each.after.lease in expired:
             each.after.lease = 0
             missing_leases += 1
     differences = [each for each in differences if _differs(each)]
@@ -147,9 +151,9 @@ def _restore_op(difference: pb.Change) -> KeyRestoreOp:
     )
     if not difference.HasField("after"):
         delete = rpc.DeleteRangeRequest(key=key)
-        return KeyRestoreOp(guard, rpc.RequestOp(request_delete_range=delete), len(key))
+        return KeyRestoreOp(guard, rpc.RequestOp(request_delete_range=delete))
     put = rpc.PutRequest(key=key, value=difference.after.value, lease=difference.after.lease)
-    return KeyRestoreOp(guard, rpc.RequestOp(request_put=put), len(key) + len(put.value))
+    return KeyRestoreOp(guard, rpc.RequestOp(request_put=put))
 
 
 def _split_into_txns(
@@ -161,10 +165,11 @@ def _split_into_txns(
     group: list[KeyRestoreOp] = []
     size = 0
     for each in operations:
-        if group and (len(group) == max_ops or size + each.size_bytes > _MAX_TXN_BYTES):
+        size_bytes = each.guard.ByteSize() + each.operation.ByteSize()
+        if group and (len(group) == max_ops or size + size_bytes > _MAX_TXN_BYTES):
             yield group
             group = []
             size = 0
         group.append(each)
-        size += each.size_bytes
+        size += size_bytes
     yield group

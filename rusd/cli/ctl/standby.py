@@ -6,7 +6,7 @@ from typing import Final
 
 import click
 
-from rusd.cli.ctl.base import command, group
+from rusd.cli.ctl.base import command, group, reject_arguments
 from rusd.cli.ctl.errors import CommandError, bad_arguments_error
 from rusd.cli.ctl.flags import SECONDS, UINT, flag, switch
 from rusd.cli.ctl.session import CommandSession
@@ -75,11 +75,12 @@ def format_status(status: pb.StatusResponse) -> str:
 
 
 @command("status", "")
-def status(session: CommandSession, args: tuple[str, ...]) -> None:  # noqa: ARG001
+def status(session: CommandSession, args: tuple[str, ...]) -> None:
     """Show the cluster's role, its source, the lag, and up to which revision it is verified.
 
     Exits with status 1 if any member reports a problem.
     """
+    reject_arguments(args)
     response = session.call(STATUS, pb.StatusRequest())
     if response.state.version:
         add_other_members(response, session.call(MEMBERS_METHOD, MembersRequest()))
@@ -171,8 +172,9 @@ def promote(
 
 
 @command("abort", "")
-def abort(session: CommandSession, args: tuple[str, ...]) -> None:  # noqa: ARG001
+def abort(session: CommandSession, args: tuple[str, ...]) -> None:
     """Abort a promotion that has not finished. The primary stays the primary."""
+    reject_arguments(args)
     click.echo(_call(session, ABORT, pb.AbortRequest()).result)
 
 

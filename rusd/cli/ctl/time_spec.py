@@ -17,12 +17,12 @@ def parse_time_spec(text: str, now: datetime | None = None) -> pb.HistoryPoint:
     """Parses a revision (`1234`), a time (`14:32`) or an age (`10m`) into a `HistoryPoint`. Raises
     `CommandError` if `text` is invalid, or is a time later than `now`.
     """
-    if text.isdecimal():
+    if text.isdecimal() and int(text) < 1 << 63:
         return pb.HistoryPoint(revision=int(text))
     now = now or datetime.now().astimezone()
     try:
         parsed = now - timedelta(seconds=parse_days(text))
-    except ValueError:
+    except (ValueError, OverflowError):
         parsed = _parse_time(text, now)
     if parsed > now:
         raise bad_arguments_error(f"{text!r} is in the future")

@@ -4,7 +4,7 @@ import re
 from typing import Final
 
 import rusd
-from rusd.cli.ctl.base import command, group
+from rusd.cli.ctl.base import command, group, reject_arguments
 from rusd.cli.ctl.errors import CommandError, bad_arguments_error
 from rusd.cli.ctl.session import CommandSession
 from rusd.cli.table import TextTable
@@ -37,8 +37,9 @@ def _format_status(response: pb.MembersResponse, release: str) -> str:
 
 
 @command("status", "")
-def status(session: CommandSession, args: tuple[str, ...]) -> None:  # noqa: ARG001
+def status(session: CommandSession, args: tuple[str, ...]) -> None:
     """Show each member's version, and the steps that remain until the upgrade is finalized."""
+    reject_arguments(args)
     response = session.call(MEMBERS_METHOD, pb.MembersRequest())
     versions = [each.rusd_version for each in response.members if each.rusd_version]
     release = newest_version(versions or [rusd.__version__])
@@ -65,8 +66,9 @@ def plan(session: CommandSession, args: tuple[str, ...]) -> None:
 
 
 @command("finalize", "")
-def finalize(session: CommandSession, args: tuple[str, ...]) -> None:  # noqa: ARG001
+def finalize(session: CommandSession, args: tuple[str, ...]) -> None:
     """Finalize the upgrade now. Rollback to the previous version is then impossible."""
+    reject_arguments(args)
     session.call_and_print(_FINALIZE_METHOD, pb.FinalizeRequest(), "The upgrade is finalized.\n")
 
 

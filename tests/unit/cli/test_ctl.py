@@ -18,7 +18,7 @@ from click.testing import CliRunner, Result
 
 from cluster.tls.authority import CertificateAuthority
 from rusd.cli.ctl import ctl
-from rusd.cli.ctl.errors import CommandError
+from rusd.cli.ctl.errors import CommandError, ExitCode
 from rusd.cli.ctl.global_flags import GLOBAL_FLAGS, GlobalFlags
 from rusd.cli.ctl.printers import make_printer
 from rusd.cli.server import serve
@@ -93,6 +93,26 @@ def test_unknown_etcdctl_variable_is_reported(monkeypatch: pytest.MonkeyPatch) -
     assert "unrecognized environment variable ETCDCTL_ENDPIONTS=c:3" in run("version").stderr
 
 
+@pytest.mark.parametrize(
+    "line", ["standby abort", "standby status", "upgrade finalize", "doctor", "healthcheck"]
+)
+def test_url_argument_is_rejected_instead_of_acting_on_localhost(line: str) -> None:
+    result = invoke_cli(serve, [*line.split(), "http://other:2379"])
+    assert (result.exit_code, "--endpoints" in result.stderr) == (ExitCode.BAD_ARGUMENTS, True)
+
+
+@pytest.mark.parametrize(
+    ("args", "stdin", "error"),
+    [
+        (["txn"], "\nget a --at 10m\n\n\n", "use --rev"),
+        (["role", "add", os.fsdecode(b"\xff")], "", "not valid UTF-8"),
+        (["get", "a", "--endpoints=htps://a:1"], "", "the scheme must be"),
+    ],
+)
+def test_input_that_would_be_misread_is_rejected(args: list[str], stdin: str, error: str) -> None:
+    assert error in invoke_cli(ctl, [*args, "--command-timeout=1ms"], input=stdin).stderr
+
+
 def test_debug_output_masks_secrets() -> None:
     flags = ("--debug", "--user=u:secret", "--command-timeout=1ms", "--endpoints=127.0.0.1:1")
     shown = run("get", "a", *flags).stderr
@@ -106,7 +126,7 @@ def test_snapshot_save_sends_the_auth_token(tmp_path: Path) -> None:
     with snapshot_server(lambda _: snapshot_responses(SNAPSHOT_BYTES, 1000)) as target:
         args = ["--endpoints", target, "snapshot", "save", str(file)]
         rejected = run(*args, "--auth-jwt-token=another")
-        assert (rejected.exit_code, file.exists()) == (1, False)
+        assert (rejected.exit_code, file.exists()) == (ExitCode.INTERRUPTED, False)
         assert "permission denied" in rejected.stderr
         assert run(*args, f"--auth-jwt-token={TOKEN}").exit_code == 0
     assert file.read_bytes() == SNAPSHOT_BYTES
@@ -126,7 +146,7 @@ def test_snapshot_save_can_skip_tls_verification(tmp_path: Path) -> None:
     ) as target:
         args = ["--endpoints", f"https://{target}", f"--auth-jwt-token={TOKEN}"]
         args += ["--command-timeout=1s", "snapshot", "save", str(file)]
-        assert run(*args).exit_code == 1
+        assert run(*args).exit_code == ExitCode.INTERRUPTED
         assert not file.exists()
         unverified = run(*args, "--insecure-skip-tls-verify", "--command-timeout=30s")
         assert unverified.exit_code == 0, unverified.output
@@ -157,18 +177,16 @@ def test_snapshot_save_uses_tls_without_insecure_transport(
         result = run(
             *flags, "--endpoints", endpoint, "--command-timeout=2s", "snapshot", "save", str(file)
         )
-        assert result.exit_code == 1
+        assert result.exit_code == ExitCode.INTERRUPTED
         assert first_byte.result() == first
 
 
 def test_snapshot_save_prompts_for_a_missing_password(tmp_path: Path) -> None:
-    """No member is reachable to check the password, so the exit code is etcdctl's for a bad
-    connection.
-    """
+    """No member is reachable to check the password, so the command fails."""
     args = ["--endpoints=127.0.0.1:1", "--user=root", "--command-timeout=200ms"]
     args += ["snapshot", "save", str(tmp_path / "db")]
     result = invoke_cli(ctl, args, input="secret\n")
-    assert result.exit_code == 2
+    assert result.exit_code == ExitCode.INTERRUPTED
     assert result.stdout == "Password: \n"
 
 

@@ -84,6 +84,17 @@ def test_healthcheck_fails_and_prints_any_other_response(status: int, body: byte
         assert run_healthcheck("--endpoint", url) == (1, text)
 
 
+def test_healthcheck_checks_each_endpoint_of_its_flag_but_not_of_the_variable(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    dead = "127.0.0.1:1"
+    monkeypatch.setenv("ETCDCTL_ENDPOINTS", dead)
+    with fake_http_server(200, b'{"health":"true"}') as url:
+        assert run_healthcheck("--endpoints", url) == (0, f"{url} is healthy\n")
+        assert run_healthcheck("--endpoints", f"{url},{dead}")[0] == 1
+        assert run_healthcheck("--endpoints=")[0] != 0
+
+
 def test_healthcheck_fails_on_timeout() -> None:
     with fake_http_server(200, b'{"health":"true"}', threading.Event()) as url:
         late = run_healthcheck("--endpoint", url, "--timeout", "0.2")

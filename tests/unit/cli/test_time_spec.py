@@ -54,7 +54,9 @@ def test_time_spec_rejects_the_future(text: str) -> None:
         parse_time_spec(text, datetime.fromisoformat("2026-06-10T15:00-04:00"))
 
 
-@pytest.mark.parametrize("text", ["yesterday 26:00", "25:00", "13-01T10:00", ""])
+@pytest.mark.parametrize(
+    "text", ["yesterday 26:00", "25:00", "13-01T10:00", "", "9" * 19, "9999999d"]
+)
 def test_time_spec_rejects_invalid_text(text: str) -> None:
     with pytest.raises(CommandError, match="is not a revision, a time"):
         parse_time_spec(text)

@@ -88,6 +88,27 @@ def test_restore_reverts_a_prefix(member: Member, client: CtlClient) -> None:
     assert again.output.endswith(f"nothing differs from revision {revision}\n")
 
 
+def test_restore_fits_long_keys_into_its_requests(member: Member, client: CtlClient) -> None:
+    """A request has each key twice, in a comparison and in a write."""
+    revision = put(client, {f"/long/{number:09000}": "" for number in range(100)})
+    expected = read_prefix(client, "/long/")
+    run_ctl(member, "del", "/long/", "--prefix")
+    assert run_ctl(member, "restore", f"--at={revision}", "/long/", "--yes").exit_code == 0
+    assert read_prefix(client, "/long/") == expected
+    run_ctl(member, "del", "/long/", "--prefix")
+
+
+@pytest.mark.medium
+def test_top_adds_up_the_endpoints_that_respond(member: Member) -> None:
+    more = f"--endpoints={member.client_url},127.0.0.1:1"
+
+    def reports_only_the_dead_one() -> bool:
+        result = run_ctl(member, "top", more, "--interval=1ms", "--command-timeout=1s")
+        return result.stderr.count("did not respond") == 1 and "total" in result.stdout
+
+    wait_for(reports_only_the_dead_one, TIMEOUT_S, "both URLs of the member to respond in time")
+
+
 def test_restore_deleted_keeps_later_changes(member: Member, client: CtlClient) -> None:
     """Uses the command that `history` suggests."""
     put(client, {"/d/a": "1", "/d/b": "1"})
@@ -119,6 +140,27 @@ def test_history_shows_users_when_auth_is_enabled(tmp_path: Path) -> None:
         assert [line.rpartition("  ")[2] for line in headings] == ["version 2 by root", "version 1"]
         again = ["--user", "root:secret", "restore", "--at", "2", "price", "--yes"]
         assert run_ctl(member, *again).output.endswith("restored 1 key as of revision 2\n")
+
+
+@pytest.mark.medium
+def test_restore_needs_no_permission_for_the_leased_keys_of_others(tmp_path: Path) -> None:
+    with running_member(rusd_command(), tmp_path, ("--bcrypt-cost=4",)) as member:
+        lease = run_ctl(member, "lease", "grant", "600").output.split()[1]
+        for args in (
+            "put mine 1",
+            "del mine",
+            f"put theirs 1 --lease={lease}",
+            "user add root:secret",
+            "user add me:secret",
+            "role add me",
+            "role grant-permission me readwrite mine --prefix",
+            "user grant-role me me",
+            "auth enable",
+            "--user me:secret restore --at 2 mine --yes",
+        ):
+            result = run_ctl(member, *args.split())
+            assert result.exit_code == 0, result.output
+        assert run_ctl(member, "--user", "me:secret", "get", "mine").output == "mine\n1\n"
 
 
 def test_restore_stops_if_a_key_changes_during_the_prompt(
