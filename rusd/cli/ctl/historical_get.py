@@ -114,10 +114,14 @@ def keys_at(
 
 
 def diff_from_archive(
-    client: CtlClient, prefix: bytes, before: pb.HistoryPoint, after: pb.HistoryPoint
+    client: CtlClient,
+    prefix: bytes,
+    before: pb.HistoryPoint,
+    after: pb.HistoryPoint,
+    after_key: bytes = b"",
 ) -> Iterator[pb.DiffResponse]:
-    """Yields one DiffResponse with the keys under `prefix` that differ between the revisions or
-    times `before` and `after`.
+    """Yields one DiffResponse with the keys under `prefix`, and above `after_key`, that differ
+    between the revisions or times `before` and `after`.
 
     It reads both states in full and compares them locally, using the backup archive for a compacted
     revision.
@@ -131,7 +135,7 @@ def diff_from_archive(
     older, newer = ({each.key: each for each in result.kvs} for result in (first, second))
     for name in sorted(older.keys() | newer.keys()):
         sides = older.get(name), newer.get(name)
-        if _value_and_lease(sides[0]) != _value_and_lease(sides[1]):
+        if name > after_key and _value_and_lease(sides[0]) != _value_and_lease(sides[1]):
             response.changes.add(before=sides[0], after=sides[1])
     yield response
 

@@ -334,7 +334,10 @@ def fetch_diff(
         except CtlRequestError as error:
             if not is_history_unavailable(error):
                 raise
-            yield from diff_from_archive(client, prefix, before, after)
+            if request.after_key:  # a compaction has come between two pages
+                before = request.before
+                after = request.after
+            yield from diff_from_archive(client, prefix, before, after, request.after_key)
             return
         yield response
         if not response.more:
