@@ -4,6 +4,7 @@ Invalid input raises ValueError with Go's message.
 """
 
 import re
+import sys
 from typing import Final
 
 _SECONDS_PER_UNIT: Final = {
@@ -127,7 +128,7 @@ _ESCAPE_BY_CHARACTER: Final = {
 _CHARACTER_BY_ESCAPE: Final = {
     letter: character for character, letter in _ESCAPE_BY_CHARACTER.items()
 }
-_ESCAPE_PATTERN: Final = r"\\(?:x([0-9a-fA-F]{2})|([0-7]{3})|u([0-9a-fA-F]{4})|(.))"
+_ESCAPE_PATTERN: Final = r"\\(?:x([0-9a-fA-F]{2})|([0-7]{3})|(u[0-9a-fA-F]{4}|U[0-9a-fA-F]{8})|(.))"
 
 
 def quote(text: str | bytes) -> str:
@@ -159,7 +160,7 @@ def unquote(text: str) -> bytes:
             byte = int(hexadecimal, 16) if hexadecimal else int(octal, 8)
             return bytes([byte]).decode(errors="surrogateescape")
         if code_point:
-            return chr(int(code_point, 16))
+            return chr(min(int(code_point[1:], 16), sys.maxunicode + 1))  # or ValueError
         if letter not in _CHARACTER_BY_ESCAPE:
             raise ValueError("invalid syntax")
         return _CHARACTER_BY_ESCAPE[letter]

@@ -6,13 +6,12 @@ from typing import Any, Final, NamedTuple
 
 from rusd.cli.ctl.errors import CommandError, ExitCode, bad_arguments_error
 from rusd.cli.ctl.flags import INT, LIST, SECONDS, TEXT, CtlFlag, flag, switch
-from rusd.client.options import Options
+from rusd.client.options import Options, check_scheme
 
 OUTPUT_FORMATS: Final = ("simple", "fields", "json", "protobuf", "table", "yaml")
 _VARIABLE_PREFIX: Final = "ETCDCTL_"
 FOREVER_S: Final = 365 * 24 * 3600.0
 """Stands for no timeout."""
-_SCHEMES: Final = ("", "http", "https", "unix", "unixs")
 
 GLOBAL_FLAGS: Final = (
     flag(
@@ -105,9 +104,11 @@ class GlobalFlags(NamedTuple):
         for name in ("cert", "key", "cacert"):
             if command_line.get(name) == "":
                 raise bad_arguments_error(f"empty string is passed to --{name} option")
-        for endpoint in settings.endpoints:
-            if endpoint.rpartition("://")[0] not in _SCHEMES:
-                raise CommandError(f"{endpoint}: the scheme must be http, https, unix or unixs")
+        try:
+            for endpoint in settings.endpoints:
+                check_scheme(endpoint)
+        except ValueError as error:
+            raise CommandError(str(error)) from None
         if not (settings.endpoints or settings.discovery_srv):
             raise CommandError("etcdclient: no available endpoints", ExitCode.BAD_CONNECTION)
         return settings

@@ -78,9 +78,8 @@ class JsonPrinter(Printer):
     def print_response(self, response: Message, simple: SimpleFormatter) -> None:
         del simple
         document = _response_to_dict(response)
-        if self.hexadecimal and isinstance(
-            response, _MEMBER_RESPONSES
-        ):  # jq would round the 64-bit numbers
+        # jq would round the 64-bit numbers.
+        if self.hexadecimal and isinstance(response, _MEMBER_RESPONSES):
             for name in ("cluster_id", "member_id"):
                 document["header"][name] = f"{document['header'][name]:x}"
             for member in filter(None, (document.get("member"), *document["members"])):

@@ -61,14 +61,8 @@ def _unquote(word: str) -> bytes:
     if word[0] == "`":
         return os.fsencode(word[1:-1])
     try:
-        # `unquote` lacks the escapes with eight digits.
-        text = re.sub(
-            r"\\U([0-9a-fA-F]{8})|\\.",
-            lambda m: "".join(f"\\{b:03o}" for b in chr(int(m[1], 16)).encode()) if m[1] else m[0],
-            word[1:-1],
-        )
-        return unquote(text)
-    except (ValueError, OverflowError):
+        return unquote(word[1:-1])
+    except ValueError:
         raise _invalid_input_error("invalid syntax") from None
 
 

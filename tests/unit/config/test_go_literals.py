@@ -103,6 +103,7 @@ def test_parse_bool() -> None:
         (b'"\\\n\x00\x7f', r'"\"\\\n\x00\x7f"'),
         ("ä€\u2028".encode(), '"ä€\\u2028"'),
         (b"\xff\xfe", r'"\xff\xfe"'),
+        ("\U000e0001".encode(), r'"\U000e0001"'),
     ],
 )
 def test_quote_and_unquote_round_trip(data: bytes, text: str) -> None:
