@@ -271,9 +271,9 @@ SOAK: Final = {
     ),
     "load/random": Job(
         "python -m tests.load --seed $SEED --seeds $SOAK_RUNS --memory 512 2048"
-        " && python -m tests.load --seed 1798811985 --memory 2048 --all-healthy",  # it has failed once
+        " && python -m tests.load --seed 1798811985 --memory 2048 --all-healthy",  # failed once
         ("cc", "go", "strace"),
-        checks="that rusd serves the random workloads that etcd 3.7 serves, while some clients fail",
+        checks="that rusd serves the random workloads that etcd 3.7 serves, also if clients fail",
     ),
     # Only this job enforces the limits on elapsed or CPU time (tests/support/timing.py).
     "timing": Job(

@@ -180,16 +180,16 @@ async def test_pending_renewals_are_bounded_by_the_memory(cluster: InProcessClus
     await until(lambda: not memory.reserved_bytes, "the memory is released")
 
 
-async def test_renewals_are_served_while_other_clients_fill_the_budget(
-    cluster: InProcessCluster,
-) -> None:
-    memory = cluster[2].services.pipeline.memory
-    Reservation(memory, ("", "stalled")).resize(memory.capacity_bytes)
-    stream, handler = open_keep_alive(cluster[2])
-    for _ in range(1500):
-        handler.message(keep_alive_request(1))
-    await stream.messages(1500)
-    assert (stream.final_statuses, memory.reserved_bytes) == ([], memory.capacity_bytes)
+async def test_renewals_are_served_while_other_clients_fill_the_budget(tmp_path: Path) -> None:
+    async with inprocess_cluster(tmp_path) as cluster:
+        memory = cluster[2].services.pipeline.memory
+        Reservation(memory, ("", "stalled")).resize(memory.capacity_bytes)
+        stream, handler = open_keep_alive(cluster[2])
+        for _ in range(1500):
+            handler.message(keep_alive_request(1))
+        assert not stream.final_statuses
+        await stream.messages(1500)
+        assert memory.reserved_bytes == memory.capacity_bytes
 
 
 async def test_follower_forwards_renewals_to_leader(cluster: InProcessCluster) -> None:
