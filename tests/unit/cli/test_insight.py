@@ -16,6 +16,8 @@ class CompactingClient:
 
     def call(self, _method: object, request: Any) -> object:
         created = [KeyValue(key=b"a"), KeyValue(key=b"b")]
+        if isinstance(request, pb.HistoryPoint):
+            return pb.RevisionAtResponse(revision=request.revision)
         if isinstance(request, rpc.RangeRequest):
             return rpc.RangeResponse(kvs=[] if request.revision == 1 else created)
         if request.after_key:
