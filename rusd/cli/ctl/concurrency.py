@@ -144,7 +144,7 @@ def lock(session: CommandSession, args: tuple[str, ...], ttl: int) -> None:
                 "ETCD_LOCK_KEY": os.fsdecode(claim.key),
                 "ETCD_LOCK_REV": str(held.header.revision),
             }
-            # Safety: signals stay deferred, or the next holder would start while the program runs.
+            # Signals stay deferred, or the next holder would start while the program runs.
             failure = run_program(args[1:], variables)
             if not claim.is_valid:
                 click.echo("Warning: the lock was lost while the program ran", err=True)
