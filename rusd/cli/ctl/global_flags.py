@@ -100,8 +100,8 @@ class GlobalFlags(NamedTuple):
         Raises `CommandError` if a value is invalid, or a variable is set together with its flag.
         """
         settings = cls.with_defaults(**given_values(GLOBAL_FLAGS, command_line))
-        # Safety: an unset shell variable or a misspelled "https" must not turn off TLS.
         for name in ("cert", "key", "cacert"):
+            # Safety: an unset shell variable must not turn off TLS.
             if command_line.get(name) == "":
                 raise bad_arguments_error(f"empty string is passed to --{name} option")
         try:
