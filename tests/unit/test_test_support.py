@@ -13,11 +13,18 @@ from unittest.mock import patch
 import pytest
 
 from tests.support.jobs import SOAK_RESULTS, Build, Job, run_jobs, select_jobs
-from tests.support.long_checks import ResultsPage, job_of
+from tests.support.long_checks import FILTERS, ResultsPage, job_of
 from tests.support.programs import run_command
 from tests.support.requirements import QUICK_RUN_VARIABLE, require_program
 
 _job = partial(Job, build=Build.INTERPRETED)
+
+
+@pytest.fixture(autouse=True)
+def _no_filters(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The caller's PYTEST_ADDOPTS would make every run of a job a filtered one."""
+    for name in FILTERS:
+        monkeypatch.delenv(name, raising=False)
 
 
 @pytest.mark.parametrize(
