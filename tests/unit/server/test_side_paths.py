@@ -151,6 +151,7 @@ async def test_abandoned_page_request_is_freed_while_it_waits(tmp_path: Path, ve
                     )
                 else:
                     Http2Client(reader, writer).send(target, None, ("x", marker))
+        del marker, target  # or the search would find this test's own copies
         waiting = 2 * len(["/health", "/readyz", "/readyz/linearizable_read"])
         reads = cluster[2].consensus.read_index
         await until(lambda: reads.pending_count >= waiting, "the checks wait for a quorum")
