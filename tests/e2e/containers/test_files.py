@@ -43,7 +43,7 @@ def health_endpoint(service: Mapping[str, Any]) -> str:
     """Returns the endpoint that a service's health check probes."""
     command = service["healthcheck"]["test"]
     assert command[:3] == ["CMD", "rusd", "healthcheck"]
-    endpoint = healthcheck.parse_arguments(command[3:])["endpoint"]
+    (endpoint,) = healthcheck.parse_arguments(command[3:])["endpoint"]
     assert isinstance(endpoint, str)
     return endpoint
 

@@ -129,6 +129,11 @@ def test_pods_are_restricted_and_only_members_are_selected(
         assert selects(selector, pod) == (resource[0] == "StatefulSet")
 
 
+def scale_flags(container: dict[str, Any]) -> dict[str, Any]:
+    """Returns the flags of the scale hook's command, including the global ones."""
+    return scale.make_context("scale", container["args"][2:]).params
+
+
 def test_scaling_runs_the_hook_and_does_not_restart_pods(render: Render) -> None:
     restore = "startFromArchive.enabled=true,startFromArchive.url=s3://a/b"
     three = render(restore)
@@ -140,7 +145,7 @@ def test_scaling_runs_the_hook_and_does_not_restart_pods(render: Render) -> None
     with pytest.MonkeyPatch.context() as patch:
         for name, value in three.environment(container, "hook").items():  # not upgraded yet
             patch.setenv(name, value)
-        flags = scale.parse_arguments(container["args"][2:])
+        flags = scale_flags(container)
     assert (flags["current_replicas"], flags["replicas"]) == (3, 5)
     assert flags["peer_url"] == flags["current_peer_url"]
     assert (
@@ -292,7 +297,7 @@ def test_read_replicas_join_and_have_a_service_of_their_own(render: Render) -> N
         )
     budget = resources["PodDisruptionBudget", "db-rusd"]
     assert not selects(budget["spec"]["selector"]["matchLabels"], pod)
-    flags = scale.parse_arguments(container_of(resources, "Job", "db-rusd-scale")["args"][2:])
+    flags = scale_flags(container_of(resources, "Job", "db-rusd-scale"))
     assert flags["read_replicas"] == 2
     assert flags["read_replica_peer_url"].format(1) == config.initial_advertise_peer_urls[0].text
 
