@@ -76,7 +76,7 @@ jobs:
       - run: docker compose logs
         if: failure()
       - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02  # v4.6.2
-        if: startsWith(github.ref, 'refs/tags/v')
+        if: github.workflow == 'release'  # the caller's name
         with:
           name: image-${{ matrix.os }}
           path: dist/image-*.tar

@@ -1,5 +1,5 @@
 # Tests and builds everything. If all of that succeeds for a version's tag, it publishes the image and the Helm chart,
-# and then the wheels, because PyPI accepts a version only once. Started on a branch, it publishes nothing.
+# and then the wheels, because PyPI accepts a version only once. Started on a branch, it only pushes to ghcr.io/OWNER/rehearsal.
 name: release
 on:
   push:
@@ -46,7 +46,6 @@ jobs:
 
   containers:
     needs: [test, wheels, source]
-    if: startsWith(github.ref, 'refs/tags/v')
     runs-on: ubuntu-24.04
     permissions:
       contents: read
@@ -73,7 +72,9 @@ jobs:
         env:
           TOKEN: ${{ github.token }}
         run: |
-          echo "REGISTRY=ghcr.io/${GITHUB_REPOSITORY_OWNER,,}" >> "$GITHUB_ENV"
+          registry=ghcr.io/${GITHUB_REPOSITORY_OWNER,,}
+          [[ $GITHUB_REF == refs/tags/v* ]] || registry+=/rehearsal
+          echo "REGISTRY=$registry" >> "$GITHUB_ENV"
           docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<< "$TOKEN"
           helm registry login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<< "$TOKEN"
       - run: make push-image ARCH=amd64
@@ -94,6 +95,7 @@ jobs:
 
   pypi:
     needs: containers
+    if: startsWith(github.ref, 'refs/tags/v')
     runs-on: ubuntu-24.04
     environment: pypi
     permissions:

@@ -7,6 +7,7 @@ from typing import Any, Final
 import yaml
 
 from tests.support.jobs import SOAK, select_jobs
+from tests.support.programs import run_command
 
 _ROOT: Final = Path(__file__).parents[2]
 _WORKFLOWS: Final = _ROOT / ".github/workflows"
@@ -42,6 +43,19 @@ def test_release_publishes_only_after_every_linux_build() -> None:
     assert jobs["github-release"]["needs"] == "pypi"
     assert jobs["macos-pypi"]["needs"] == ["pypi", "macos-wheels"]
     assert {name for name in jobs if "macos" in str(jobs[name])} == {"macos-wheels", "macos-pypi"}
+
+
+def test_rehearsal_stops_only_at_pypi_and_has_a_registry_of_its_own() -> None:
+    jobs = jobs_of("release")
+    conditions = {name: job["if"] for name, job in jobs.items() if "if" in job}
+    assert conditions == {"pypi": "startsWith(github.ref, 'refs/tags/v')"}
+    assert "refs/tags" not in str(jobs_of("ci"))
+    (login,) = (step["run"] for step in jobs["containers"]["steps"] if "TOKEN" in str(step))
+    script = "docker() { :; }; helm() { :; }\n" + login
+    for ref, registry in (("tags/v1.0.0", "ghcr.io/own"), ("heads/v1", "ghcr.io/own/rehearsal")):
+        variables = f"GITHUB_REF=refs/{ref} GITHUB_REPOSITORY_OWNER=Own GITHUB_ENV=/dev/stdout"
+        output = run_command("bash", "-ec", f"{variables}\n{script}").stdout
+        assert output == f"REGISTRY={registry}\n"
 
 
 def test_rehearsal_checks_every_distribution_with_the_one_upload_action() -> None:
