@@ -39,7 +39,7 @@ _VERSIONED: Final = (
 _VERSION: Final = r"(?:0|[1-9]\d*)(?:\.(?:0|[1-9]\d*)){2}"
 _BEFORE_VERSION: Final = (
     r'^__version__ = "|^version: |^appVersion: |rusd:|/opt/rusd-|rusd\[[\w,]+\]==|rusd --version '
-    r"|rusd, tag: |rusd, alias: etcd, version: |refs/tags/v|release VERSION="
+    r"|rusd, alias: etcd, version: |refs/tags/v|release VERSION="
 )
 _BEFORE_REPOSITORY: Final = r"github\.com/|githubusercontent\.com/|--repo "
 _RELATIVE_PAGE: Final = re.compile(r"(?<![\w/.])(?:\.\./)*(docs/[\w/-]+\.md)")

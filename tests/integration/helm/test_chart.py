@@ -26,7 +26,7 @@ from tests.support.programs import run_command
 
 _DOMAIN = f"db-rusd-headless.{NAMESPACE}.svc.cluster.local"
 _TLS = "auth.client.secureTransport=true,auth.peer.secureTransport=true"
-_RUSD_IMAGE = "etcd.image.registry=example.com,etcd.image.repository=rusd,etcd.image.tag=0.2.0"
+_RUSD_IMAGE = "etcd.image.registry=example.com,etcd.image.repository=rusd,etcd.image.tag="
 
 Render = Callable[..., Resources]
 
@@ -549,7 +549,7 @@ def test_subchart_honours_the_values_of_milvus(helm: Path, parent: Path) -> None
     container = container_of(resources, name="db-etcd")
     assert (config.auto_compaction_revisions, config.quota_backend_bytes) == (1000, 4 << 30)
     assert (config.heartbeat_interval, config.election_timeout) == (0.5, 2.5)
-    assert container["image"] == "example.com/rusd:0.2.0"
+    assert container["image"] == f"example.com/rusd:{rusd.__version__}"
     assert container["readinessProbe"]["periodSeconds"] == 20
     assert not any(kind in ("Secret", "PodDisruptionBudget") for kind, _ in resources)
     (claim,) = resources["StatefulSet", "db-etcd"]["spec"]["volumeClaimTemplates"]
