@@ -36,7 +36,9 @@ from tests.support.members import Member, rusd_command
 from tests.support.upgrade.frames import sample_frames
 from tests.support.upgrade.record_fixtures import RELEASE_FIXTURES, check_recorded_content
 
-pytestmark = pytest.mark.parametrize("release", LEVELS.values())
+pytestmark = pytest.mark.parametrize(
+    "release", sorted({*LEVELS.values(), *(each.name for each in RELEASE_FIXTURES.iterdir())})
+)
 
 
 def read_fixture(release: str, name: str) -> bytes:
@@ -52,7 +54,11 @@ def extract_data_directory(release: str, directory: Path) -> Path:
 
 def level_of(release: str) -> int:
     """Returns the feature level of the clusters that a release creates."""
-    return {version: level for level, version in LEVELS.items()}[release]
+    return max(level for level, first in LEVELS.items() if _numbers(first) <= _numbers(release))
+
+
+def _numbers(version: str) -> list[int]:
+    return [int(each) for each in version.split(".")]
 
 
 def test_released_data_directory_opens_with_all_data(release: str, tmp_path: Path) -> None:
