@@ -252,16 +252,18 @@ def member_owner(data_dir: Path, volumes: Volumes) -> tuple[int, int]:
     that is created. Raises OSError.
 
     Bitnami's user takes root's place in a service for that image, unless only root can use the
-    volume, and in a new volume at its path that root has opened to it.
+    volume or the data, and in a new volume at its path that root has opened to it.
     """
     status = _closest_status(data_dir)
+    is_new = not exists(data_dir / "member")
+    is_writable = not _is_only_for_root(status, os.W_OK)
     # The Helm chart sets Bitnami's variables too.
     if _is_for_bitnami(os.environ) and not data_dir.is_relative_to(volumes.rusd):
         top = volumes.containing(data_dir) or volumes.root
         is_bitnamis = not _is_only_for_root(top.stat(), os.W_OK if top == data_dir else os.X_OK)
+        is_bitnamis &= is_new or is_writable
     else:
-        is_new = data_dir == volumes.bitnami and not exists(data_dir / "member")
-        is_bitnamis = is_new and not _is_only_for_root(status, os.W_OK)
+        is_bitnamis = data_dir == volumes.bitnami and is_new and is_writable
     if status.st_uid == 0 and is_bitnamis:
         return _BITNAMI_OWNER
     return status.st_uid, status.st_gid
