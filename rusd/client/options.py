@@ -83,8 +83,8 @@ class Options(NamedTuple):
             target = target.partition("/")[0]
             if ":" not in target.rpartition("]")[2]:
                 target = f"{target}:{_DEFAULT_PORT}"
-        if scheme:
-            return target, scheme in ("https", "unixs")
+        if scheme not in ("", "unix"):  # as in etcd's client
+            return target, scheme != "http"
         has_files = bool(self.cacert or self.cert or self.key)
         return target, has_files or self.insecure_skip_tls_verify or not self.insecure_transport
 

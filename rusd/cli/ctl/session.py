@@ -15,6 +15,7 @@ from rusd.cli.ctl.global_flags import FOREVER_S, GLOBAL_FLAGS, GlobalFlags, env_
 from rusd.cli.ctl.printers import Printer, make_printer
 from rusd.cli.process import die_of
 from rusd.client.methods import Method, Request, Response
+from rusd.client.options import check_scheme
 from rusd.config.go_literals import format_bool, format_duration
 
 if TYPE_CHECKING:
@@ -105,6 +106,8 @@ def connect_client(settings: GlobalFlags, prompt: str = "Password: ") -> "CtlCli
 
     user, password = resolve_credentials(settings, prompt)
     try:
+        for endpoint in settings.endpoints:  # also those that are not from the global flags
+            check_scheme(endpoint)
         client = CtlClient(settings)
     except (OSError, ValueError) as error:
         reason = (

@@ -209,6 +209,12 @@ def test_default_port_is_2379(endpoint: str, target: str) -> None:
     assert Options().address(endpoint)[0] == target
 
 
+@pytest.mark.parametrize("endpoint", ["a:1", "unix://a", "unix:a"])
+def test_certificate_turns_on_tls_where_the_scheme_leaves_it_open(endpoint: str) -> None:
+    assert not Options().address(endpoint)[1]
+    assert Options(cacert="ca.pem").address(endpoint)[1]
+
+
 def test_unix_socket_is_found_with_each_of_etcds_notations(
     command: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -107,6 +107,7 @@ def test_url_argument_is_rejected_instead_of_acting_on_localhost(line: str) -> N
         (["txn"], "\nget a --at 10m\n\n\n", "use --rev"),
         (["role", "add", os.fsdecode(b"\xff")], "", "not valid UTF-8"),
         (["get", "a", "--endpoints=htps://a:1"], "", "the scheme must be"),
+        (["make-mirror", "HTTPS://a:1"], "", "the scheme must be"),
     ],
 )
 def test_input_that_would_be_misread_is_rejected(args: list[str], stdin: str, error: str) -> None:
