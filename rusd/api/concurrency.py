@@ -67,15 +67,14 @@ async def enqueue_waiter(client: LocalClient, name: bytes, lease: int, value: by
     """Adds the caller to the wait queue of the lock or election `name`, by putting a key attached
     to `lease`. Grants a new lease if `lease` is 0.
 
-    If the task is cancelled meanwhile, a newly created key is deleted again. Raises
-    `LocalCallError`.
+    If the task is cancelled meanwhile, the key may still be created. As in etcd it then stays,
+    because the client's retry may already own the lock through it. Raises `LocalCallError`.
     """
     lease = lease or await client.grant_lease(_DEFAULT_LEASE_TTL_S)
     prefix = queue_prefix(name)
     key = prefix + b"%x" % lease
     get_owner = rpc.RequestOp(request_range=oldest_key_request(prefix, keys_only=True))
-    response = await client.create(
-        key,
+    response = await client.txn(
         rpc.TxnRequest(
             compare=[create_revision_equals(key, 0)],
             success=[
@@ -83,7 +82,7 @@ async def enqueue_waiter(client: LocalClient, name: bytes, lease: int, value: by
                 get_owner,
             ],
             failure=[rpc.RequestOp(request_range=rpc.RangeRequest(key=key)), get_owner],
-        ),
+        )
     )
     existing_kv = None if response.succeeded else response.responses[0].response_range.kvs[0]
     revision = existing_kv.create_revision if existing_kv is not None else response.header.revision

@@ -7,7 +7,6 @@ of their responses, so it must not keep a value while it waits.
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
-from functools import partial
 from typing import Final, TypeAlias, TypeVar
 
 from google.protobuf.message import Message
@@ -26,7 +25,6 @@ EventHandler: TypeAlias = Callable[[rpc.ResponseHeader, Event], bool]
 """Gets a watch event with the header of its response, and returns whether to stop watching."""
 _PendingResult: TypeAlias = asyncio.Future[bytes | Status]
 
-_TXN_PATH: Final = b"/etcdserverpb.KV/Txn"
 _DELETE_PATH: Final = b"/etcdserverpb.KV/DeleteRange"
 
 
@@ -60,15 +58,6 @@ class _UnaryCaller:
         message = request.SerializeToString()
         return self._channel.call_unary(head, message, on_result, self._origin), result
 
-    def delete(self, key: bytes) -> _PendingResult:
-        _, result = self.start(_DELETE_PATH, rpc.DeleteRangeRequest(key=key))
-        return result
-
-    def delete_if_created(self, key: bytes, txn: _PendingResult) -> None:
-        outcome = txn.result()
-        if isinstance(outcome, bytes) and rpc.TxnResponse.FromString(outcome).succeeded:
-            self.delete(key)
-
 
 class LocalClient:
     """Calls this member's services on behalf of one client, one call at a time. Its methods raise
@@ -98,40 +87,22 @@ class LocalClient:
 
     def txn(self, request: rpc.TxnRequest) -> Awaitable[rpc.TxnResponse]:
         """Calls KV.Txn."""
-        return self._call(_TXN_PATH, request, rpc.TxnResponse)
-
-    def create(self, key: bytes, request: rpc.TxnRequest) -> Awaitable[rpc.TxnResponse]:
-        """Calls KV.Txn with a request that creates `key` if it succeeds. If the task is cancelled
-        meanwhile, a key that it still creates is deleted again.
-        """
-        return self._wait_until_created(key, *self._caller.start(_TXN_PATH, request))
-
-    async def _wait_until_created(
-        self, key: bytes, call: InProcessCall, result: _PendingResult
-    ) -> rpc.TxnResponse:
-        try:
-            await asyncio.wait((result,))  # unlike `await result`, this never cancels it
-        except asyncio.CancelledError:
-            result.add_done_callback(partial(self._detached_caller().delete_if_created, key))
-            call.abandon()
-            raise
-        return _parse_response(result.result(), rpc.TxnResponse)
+        return self._call(b"/etcdserverpb.KV/Txn", request, rpc.TxnResponse)
 
     def delete(self, key: bytes) -> Awaitable[rpc.DeleteRangeResponse]:
         """Deletes a single key."""
         return self._call(_DELETE_PATH, rpc.DeleteRangeRequest(key=key), rpc.DeleteRangeResponse)
 
     def clean_up(self, key: bytes) -> Awaitable[object]:
-        """Tries to delete a waiter's key, whether or not the result is awaited."""
-        return self._detached_caller().delete(key)
+        """Tries to delete a waiter's key, whether or not the result is awaited.
 
-    def _detached_caller(self) -> _UnaryCaller:
-        """Returns a caller for work that may outlive the client's call, whose headers no connection
-        counts any more by then.
+        That may outlive the client's call, whose headers no connection counts any more by then.
         """
         credentials = self._authenticator.credentials_of(self._stream.head)
         origin = InProcessPeer(self._origin.common_name, self._origin.remote)
-        return _UnaryCaller(self._channel, credentials, origin)
+        caller = _UnaryCaller(self._channel, credentials, origin)
+        _, result = caller.start(_DELETE_PATH, rpc.DeleteRangeRequest(key=key))
+        return result
 
     async def grant_lease(self, seconds: int) -> int:
         """Grants a lease with a TTL of `seconds`, and returns its ID."""
@@ -171,17 +142,13 @@ class LocalClient:
 async def _response_of(call: InProcessCall, result: _PendingResult, response_type: type[M]) -> M:
     """Waits for a response. Cancellation lets the call fail, unless it is already in the log."""
     try:
-        return _parse_response(await result, response_type)
+        outcome = await result
     except asyncio.CancelledError:
         call.abandon()
         raise
-
-
-def _parse_response(result: bytes | Status, response_type: type[M]) -> M:
-    """Returns the response of a unary call. Raises `LocalCallError` if the call has failed."""
-    if isinstance(result, Status):
-        raise LocalCallError(result.message)
-    return response_type.FromString(result)
+    if isinstance(outcome, Status):
+        raise LocalCallError(outcome.message)
+    return response_type.FromString(outcome)
 
 
 def _cancel_message(reason: str) -> str:

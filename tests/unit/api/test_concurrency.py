@@ -33,6 +33,7 @@ from tests.support.api.fakes import RecordedStream
 from tests.support.inprocess_cluster import BlockableDisk
 from tests.support.inprocess_member import RunningMember, in_process_server, running, until
 from tests.support.users import AuthUsers
+from tests.support.wire.http2.in_memory import run_pending
 
 FIRST_LOCK_REQUEST = LockRequest(name=b"l", lease=5)
 SECOND_LOCK_REQUEST = LockRequest(name=b"l", lease=6)
@@ -88,29 +89,36 @@ async def lock_service(directory: Path) -> AsyncIterator[LockHarness]:
         yield LockHarness(member)
 
 
-async def test_cancelled_lock_call_deletes_its_new_key(tmp_path: Path) -> None:
-    """A key that already existed is kept: it belongs to another call with the same lease."""
+@pytest.mark.parametrize(
+    ("method", "message"),
+    [
+        ("/v3lockpb.Lock/Lock", FIRST_LOCK_REQUEST),
+        ("/v3electionpb.Election/Campaign", CampaignRequest(name=b"l", lease=5)),
+    ],
+    ids=["lock", "campaign"],
+)
+async def test_cancelled_call_does_not_delete_the_key_that_its_retry_holds(
+    tmp_path: Path, method: str, message: Message
+) -> None:
     async with lock_service(tmp_path) as harness:
         member = harness.member
         disk = BlockableDisk(member.wal)
-        for is_held in (False, True):
-            if is_held:
-                holder, _ = harness.lock(FIRST_LOCK_REQUEST)
-                await until(lambda holder=holder: holder.responses, "the lock")
-            disk.block()
-            _, stream = harness.lock(FIRST_LOCK_REQUEST)
-            await until(disk.waiting.is_set, "its key is being written")
-            stream.cancel()
-            disk.unblock()
-            for _ in range(3):
-                await member.request(PutRequest(key=b"later"))
-            assert (b"l/5" in harness.keys) is is_held
+        disk.block()
+        _, stream = harness.call(method, message)
+        await until(disk.waiting.is_set, "its key is being written")
+        stream.cancel()
+        retry, _ = harness.call(method, message)
+        await run_pending()
+        disk.unblock()
+        await until(lambda: retry.responses, "the lock")
+        for _ in range(3):
+            await member.request(PutRequest(key=b"later"))
+        assert b"l/5" in harness.keys
 
 
-@pytest.mark.parametrize("is_waiting", [False, True], ids=["writing", "waiting"])
 @pytest.mark.parametrize("credentials", ["token", "authorization", "certificate"])
-async def test_cancelled_lock_call_deletes_its_key_as_its_user(
-    tmp_path: Path, credentials: str, is_waiting: bool
+async def test_cancelled_waiter_deletes_its_key_as_its_user(
+    tmp_path: Path, credentials: str
 ) -> None:
     async with lock_service(tmp_path) as harness:
         member = harness.member
@@ -125,16 +133,10 @@ async def test_cancelled_lock_call_deletes_its_key_as_its_user(
         )
         origin = InProcessPeer(None if has_token else "root")
         revision = member.keyspace.revision
-        disk = BlockableDisk(member.wal)
-        disk.block()
         stream = harness.channel.stream(head, RecordingClient(), origin)
         stream.message(FIRST_LOCK_REQUEST.SerializeToString())
-        await until(disk.waiting.is_set, "its key is being written")
-        if is_waiting:
-            disk.unblock()
-            await until(lambda: len(member.storage.watchers), "it waits")
+        await until(lambda: len(member.storage.watchers), "it waits")
         stream.cancel()
-        disk.unblock()
         await until(lambda: member.keyspace.revision == revision + 2, "it is put and deleted")
         assert b"l/5" not in harness.keys
 
