@@ -236,6 +236,8 @@ class OutboundFlow:
 
     def discard(self, stream: Stream) -> None:
         """Drops a stream's queued data."""
+        if stream.send_queue.size:
+            self.write(size=0)  # the flush resumes the calls and streams that have waited for it
         self.queued_bytes -= stream.send_queue.size
         self.pinned_bytes -= stream.send_queue.pinned_bytes
         stream.send_queue.clear()

@@ -7,6 +7,8 @@ import gzip
 import time
 from functools import partial
 
+import pytest
+
 from rusd.wire.http2 import frames
 from rusd.wire.http2.frames import ErrorCode
 from rusd.wire.limits import ServerLimits
@@ -71,6 +73,17 @@ async def test_calls_are_held_not_rejected_while_responses_are_unread() -> None:
         assert b"grpc-status\x010" in found[each][0]
     assert ids[-1] not in found
     assert memory.calls.streams.is_idle
+
+
+@pytest.mark.parametrize("method", ["Large", "Listing"], ids=["held", "deferred"])
+async def test_waiting_call_proceeds_when_the_unread_ones_are_cancelled(method: str) -> None:
+    memory = InMemoryConnection(ServerLimits(max_queued_response_bytes=100_000), window=0)
+    *unread, waiting = range(1, 9, 2)
+    await memory.feed(*(memory.call(each, b"90000", method) for each in (*unread, waiting)))
+    assert memory.calls.outbound.queued_bytes == len(unread) * 90_005
+    await memory.feed(*(frames.encode_rst_stream(each, ErrorCode.CANCEL) for each in unread))
+    await run_pending()
+    assert memory.calls.outbound.queued_bytes == 90_005
 
 
 async def test_large_responses_are_built_as_client_reads() -> None:
