@@ -3,9 +3,17 @@
 import hashlib
 from pathlib import Path
 
-from rusd.backup.download import atomic_output_file
+from rusd.backup.download import atomic_output_file, is_stream
 from rusd.backup.reader import ProgressBarFactory
 from rusd.backup.writer import export
+
+
+def check_file_target(target: Path) -> None:
+    """Raises OSError for `-`, a directory, a pipe or a device: `export_to_file` renames a file to
+    its target.
+    """
+    if is_stream(target):
+        raise OSError(f'"{target}" is not a regular file: name the snapshot file to create')
 
 
 def export_to_file(database: Path, target: Path, progress: ProgressBarFactory) -> None:

@@ -19,7 +19,7 @@ from tempfile import TemporaryDirectory
 from typing import Final
 
 from rusd.auth.store import AUTH_ENABLED_ROW, ROLE_PREFIX, ROOT, USER_PREFIX
-from rusd.backup.export_file import export_to_file
+from rusd.backup.export_file import check_file_target, export_to_file
 from rusd.backup.reader import ProgressBarFactory, ProgressCallback
 from rusd.backup.wal_replay import replay_wal
 from rusd.mvcc.store.backend import KEY_TABLES, Backend, get, scan_prefix
@@ -99,6 +99,7 @@ def salvage(
         )
     if target.resolve().is_relative_to(data.resolve()):
         raise OSError(f"{target} is inside {data}: write the snapshot to another directory")
+    check_file_target(target)
     wal_dir = last_wal_directory(data, wal)
     reject_mixture(data, wal_dir)
     report = SalvageReport()

@@ -340,6 +340,8 @@ def verify(url: str, key_file: str, timeline: str) -> None:
 @click.option("--yes", is_flag=True, help="Do not prompt for confirmation.")
 def delete(url: str, key_file: str, timeline: str, force: bool, yes: bool) -> None:
     """Delete a timeline that is no longer needed. Retention never does that."""
+    if not timeline:  # Safety: an unset shell variable must not select the current timeline.
+        raise bad_arguments_error("--timeline needs a name. `rusd archive status URL` lists them")
     with _open_catalog(url, key_file, _RESTORE_RETRY_S, needs_key=False) as catalog:
         from rusd.extensions.archive.errors import ArchiveError
         from rusd.extensions.archive.inspection import check_deletable, delete_timeline
@@ -390,10 +392,11 @@ def _staged_output(output: Path) -> "Iterator[StagedRestore]":
     """Yields temporary paths to restore to, and then exports that data as the snapshot file
     `output`, which appears completely or not at all.
     """
-    from rusd.backup.export_file import export_to_file
+    from rusd.backup.export_file import check_file_target, export_to_file
     from rusd.storage.datadir import current_database, lock_directory, wal_directory
     from rusd.storage.restore_staging import StagedRestore
 
+    check_file_target(output)
     scratch = output.with_name(f".{output.name}.part")
     with ExitStack() as stack:
         stack.callback(os.close, lock_directory(scratch))

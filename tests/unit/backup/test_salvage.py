@@ -387,6 +387,18 @@ def test_salvage_refuses_a_running_member_and_a_target_in_its_directory(
         salvage(source.data, "", source.data / "out.db", lambda *_: nullcontext(lambda _: None))
 
 
+def test_salvage_refuses_a_target_that_is_not_a_regular_file(
+    source: SalvageSource, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The snapshot is renamed to the target, which would replace a pipe, or /dev/null."""
+    monkeypatch.chdir(tmp_path)
+    os.mkfifo("pipe")
+    for target in ("pipe", "-", "."):
+        with pytest.raises(OSError, match="is not a regular file"):
+            salvage(source.data, "", Path(target), lambda *_: nullcontext(lambda _: None))
+    assert Path("pipe").is_fifo()
+
+
 def test_salvage_command_reads_quarantined_data_and_exits_7_after_a_loss(
     source: SalvageSource, tmp_path: Path
 ) -> None:

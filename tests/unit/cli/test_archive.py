@@ -19,8 +19,9 @@ def run_failing(*args: object) -> str:
 
 
 def test_archive_commands_explain_invalid_arguments(
-    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.chdir(tmp_path)
     extract_fixture(max(ARCHIVE_FIXTURES.iterdir()), extracted := tmp_path_factory.mktemp("kept"))
     url = f"file://{extracted / 'archive'}"
     data = f"--data-dir={tmp_path / 'data'}"
@@ -37,8 +38,18 @@ def test_archive_commands_explain_invalid_arguments(
     assert "`rusd archive status URL` lists" in run_failing("restore", url, data, "--timeline=none")
     assert "No such file" in run_failing("restore", url, data, f"--archive-key-file={missing}")
     assert "already exists" in run_failing("restore", url, f"--output={__file__}")
+    assert "not a regular file" in run_failing("restore", url, "--output=-")
     assert "not empty" in run_failing("restore", url, f"--data-dir={extracted}")
     assert not [*tmp_path.iterdir()]
+
+
+def test_archive_delete_rejects_an_empty_timeline_name(tmp_path: Path) -> None:
+    """An unset shell variable must not select the current timeline, as it does for a restore."""
+    extract_fixture(max(ARCHIVE_FIXTURES.iterdir()), tmp_path)
+    files = set(tmp_path.rglob("*"))
+    url = f"file://{tmp_path / 'archive'}"
+    assert "needs a name" in run_failing("delete", url, "--timeline=", "--yes", "--force")
+    assert set(tmp_path.rglob("*")) == files
 
 
 @pytest.mark.medium
