@@ -92,6 +92,7 @@ def status(session: CommandSession, args: tuple[str, ...]) -> None:
 def _call(
     session: CommandSession, method: Method[Request, pb.PlanResponse], request: Request
 ) -> pb.PlanResponse:
+    session.call(STATUS, pb.StatusRequest())  # an unreachable member must not get the long timeout
     settings = session.settings
     timeout_s = settings.command_timeout if settings.command_timeout_given else _CHECKS_TIMEOUT_S
     return session.client.call(method, request, timeout_s)
@@ -151,8 +152,7 @@ def promote(
 
     It fences the source and loses nothing. After any failure, run it again, or run `abort`.
     """
-    if args:
-        raise bad_arguments_error("standby promote takes no arguments; use --endpoints")
+    reject_arguments(args)
     if (bump_revision and not force) or bump_revision >= 1 << 63:
         raise bad_arguments_error("--bump-revision requires --force, and a value below 2^60")
     request = pb.PromoteRequest(
@@ -184,7 +184,7 @@ def follow(session: CommandSession, args: tuple[str, ...]) -> None:
 
     The cluster at the URLs must have the same data at this standby's revision.
     """
-    if len(args) != 1:
+    if len(args) != 1 or "" in args[0].split(","):  # an empty URL would mean localhost
         raise bad_arguments_error("standby follow expects the other cluster's client URLs")
     remote = pb.Remote(endpoints=args[0].split(","))
     click.echo(_call(session, FOLLOW, pb.FollowRequest(remote=remote)).result)

@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 
 import click
 
-from rusd.cli.ctl.base import command, group
+from rusd.cli.ctl.base import command, group, reject_arguments
 from rusd.cli.ctl.errors import CommandError, bad_arguments_error
 from rusd.cli.ctl.flags import SECONDS, TEXT, UINT, CtlFlag, flag
 from rusd.cli.ctl.session import CommandSession, resolve_credentials
@@ -42,7 +42,7 @@ def _or_from_environment(option: CtlFlag) -> CtlFlag:
 )
 def scale(
     session: CommandSession,
-    args: tuple[str, ...],  # noqa: ARG001 - every command is passed its positional arguments
+    args: tuple[str, ...],
     peer_url: str,
     replicas: int,
     current_peer_url: str,
@@ -60,6 +60,7 @@ def scale(
     from rusd.client.connection import SingleConnection
     from rusd.membership import scaling
 
+    reject_arguments(args)
     if scaling.ORDINAL_PLACEHOLDER not in peer_url:
         raise bad_arguments_error("--peer-url must contain {} in place of the pod's ordinal")
     if not replicas:
@@ -146,7 +147,7 @@ def _diagnose(
 def _accepts_connections(endpoint: str) -> bool:
     parts = urlsplit(f"//{endpoint.rpartition('://')[2]}")
     with (
-        suppress(OSError),
+        suppress(OSError, ValueError),  # an invalid port
         socket.create_connection((parts.hostname, parts.port or 0), _READY_TIMEOUT_S),
     ):
         return True

@@ -52,6 +52,7 @@ def plan(session: CommandSession, args: tuple[str, ...]) -> None:
 
     Rejects a version that skips a release, and a rollback after finalization.
     """
+    reject_arguments(args[1:])
     release = args[0].removeprefix("v") if args else rusd.__version__
     if args and not re.fullmatch(r"(0|[1-9][0-9]{0,8})(\.(0|[1-9][0-9]{0,8})){2}", release):
         raise bad_arguments_error(

@@ -74,6 +74,13 @@ def test_scale_needs_the_cluster_only_to_change_its_size(
     assert text in result.output
 
 
+def test_scale_reports_an_endpoint_with_an_invalid_port(member: Member) -> None:
+    flags = ("--current-replicas=1", "--replicas=3", "--timeout=0s")
+    result = run_scale(f"127.0.0.1:{(1 << 16) + 1}", member, *flags)
+    assert result.exit_code == 1, result.output
+    assert "check the Service's port" in result.output
+
+
 def test_scale_fails_on_etcd_and_changes_no_member(
     etcd_command: Sequence[str], tmp_path: Path
 ) -> None:

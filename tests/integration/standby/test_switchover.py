@@ -9,11 +9,13 @@ from threading import Event
 import grpc
 import pytest
 
+from rusd.cli.ctl.standby import standby as standby_command
 from rusd.client import Client, CompactedError
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2 as pb
 from rusd.runtime.replicated_rules import FENCE_PREFIX
 from rusd.statemachine.standby import is_fence
+from tests.support.cli_runner import invoke_cli
 from tests.support.cluster.calls import CONVERGENCE_TIMEOUT_S, REQUEST_TIMEOUT_S
 from tests.support.cluster.guards import rusd
 from tests.support.members import Member, rusd_command, wait_for
@@ -87,6 +89,25 @@ def test_command_moves_from_etcd_under_writes(lab: Lab, etcd: Member) -> None:
         put(standby, "w", "on rusd")
         assert next(watch).value == b"on rusd"
     assert sorted(lease_ttls(standby).values()) == [700, 800]
+
+
+@pytest.mark.medium
+def test_commands_leave_a_standby_following_unless_a_promotion_is_confirmed(lab: Lab) -> None:
+    source = lab.member(rusd_command()).start()
+    standby = lab.standby(source)
+    flags = (f"--endpoints={standby.endpoint}", f"--command-timeout={REQUEST_TIMEOUT_S}s")
+    for line, typed, code, text in (
+        ("promote --dry-run --yes", "", 0, "Plan:"),
+        ("promote --force --dry-run --yes", "", 0, "THE SOURCE IS RESPONDING"),
+        ("promote", "n\n", 1, "nothing was changed"),
+        ("promote --force", "", 1, "Aborted"),
+        ("promote --bump-revision=5 --yes", "", 128, "requires --force"),
+        ("abort", "", 0, "No switchover is in progress"),
+        (f"follow {source.client_url}", "", 0, f"follows {source.client_url}"),
+    ):
+        result = invoke_cli(standby_command, [*line.split(), *flags], input=typed)
+        assert (result.exit_code, text in result.output) == (code, True), result.output
+        assert call(standby, pb.StatusRequest()).state.phase == pb.FOLLOWING, line
 
 
 @pytest.mark.medium

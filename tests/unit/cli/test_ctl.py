@@ -94,11 +94,33 @@ def test_unknown_etcdctl_variable_is_reported(monkeypatch: pytest.MonkeyPatch) -
 
 
 @pytest.mark.parametrize(
-    "line", ["standby abort", "standby status", "upgrade finalize", "doctor", "healthcheck"]
+    "line",
+    [
+        *("standby abort", "standby promote", "standby status", "doctor", "healthcheck"),
+        *("upgrade finalize", "upgrade plan 0.2.0"),
+        "statefulset scale --peer-url=http://a-{}:1 --replicas=1 --timeout=0s",
+    ],
 )
 def test_url_argument_is_rejected_instead_of_acting_on_localhost(line: str) -> None:
     result = invoke_cli(serve, [*line.split(), "http://other:2379"])
     assert (result.exit_code, "--endpoints" in result.stderr) == (ExitCode.BAD_ARGUMENTS, True)
+
+
+@pytest.mark.parametrize("urls", ["", "http://other:2379,"])
+def test_standby_follow_rejects_an_empty_url_instead_of_following_localhost(urls: str) -> None:
+    result = invoke_cli(serve, ["standby", "follow", urls, "--command-timeout=1s"])
+    assert (result.exit_code, "client URLs" in result.stderr) == (ExitCode.BAD_ARGUMENTS, True)
+
+
+@pytest.mark.parametrize("line", ["promote --force --yes", "abort", "follow http://other:2379"])
+def test_standby_command_gives_up_on_an_unreachable_member_at_the_default_timeout(
+    line: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only its checks may take many minutes."""
+    (timeout,) = (each for each in GLOBAL_FLAGS if each.name == "command_timeout")
+    monkeypatch.setattr(timeout, "default", 0.05)
+    result = invoke_cli(serve, ["standby", *line.split(), "--endpoints=127.0.0.1:1"])
+    assert (result.exit_code, "deadline exceeded" in result.stderr) == (ExitCode.ERROR, True)
 
 
 @pytest.mark.parametrize(
