@@ -9,7 +9,7 @@ import click
 
 from rusd.cli.ctl.base import command
 from rusd.cli.ctl.diff_format import change_type, format_key
-from rusd.cli.ctl.errors import CommandError, bad_arguments_error
+from rusd.cli.ctl.errors import CommandError, CtlRequestError, bad_arguments_error
 from rusd.cli.ctl.flags import TEXT, TIME_SPEC_HELP, UINT, flag, switch
 from rusd.cli.ctl.insight import before_and_after, changed_key, fetch_diff, prefix_argument
 from rusd.cli.ctl.session import CommandSession
@@ -114,11 +114,13 @@ def restore(
         request = rpc.TxnRequest(
             compare=[each.guard for each in group], success=[each.operation for each in group]
         )
-        if not session.call(TXN, request).succeeded:
-            raise CommandError(
-                f"a key has changed meanwhile: restored {restored} of "
-                f"{_format_key_count(len(differences))}; the command can be repeated"
-            )
+        status = f"{restored} of {_format_key_count(len(differences))}; the command can be repeated"
+        try:
+            is_applied = session.call(TXN, request).succeeded
+        except CtlRequestError as error:  # after a timeout, this transaction may still be applied
+            raise CommandError(f"{error.text}\nrestored at least {status}") from None
+        if not is_applied:
+            raise CommandError(f"a key has changed meanwhile: restored {status}")
         restored += len(group)
     click.echo(f"restored {_format_key_count(restored)} as of revision {revision}")
 

@@ -16,6 +16,7 @@ from click.testing import Result
 from rusd.cli.ctl import ctl
 from rusd.cli.ctl.adapter import CtlClient
 from rusd.cli.ctl.global_flags import GlobalFlags
+from rusd.cli.ctl.prefix_quotas import quota
 from rusd.client.methods import GRANT, PUT, RANGE, REVOKE, TXN
 from rusd.pb import rpc_pb2 as rpc
 from tests.support.cli_runner import invoke_cli
@@ -191,6 +192,19 @@ def test_restore_stops_if_a_key_changes_during_the_prompt(
     assert shown.startswith("change   /g/a\nchange   /g/b\nRestore 2 keys")
     assert "a key has changed meanwhile: restored 0 of 2 keys" in error
     assert read_prefix(client, "/g/") == {"/g/a": ("2", 0), "/g/b": ("3", 0)}
+
+
+def test_restore_that_fails_halfway_says_how_many_keys_it_has_restored(
+    member: Member, client: CtlClient
+) -> None:
+    revision = put(client, {"/q/a": "1", "/q/b": "1"})
+    run_ctl(member, "del", "--prefix", "/q/")
+    invoke_cli(quota, ["set", "/q/", "--max-keys=1", f"--endpoints={member.endpoint}"])
+    result = run_ctl(member, "restore", f"--at={revision}", "/q/", "--max-txn-ops=1", "--yes")
+    assert result.exit_code == 1, result.output
+    assert "quota" in result.stderr
+    assert "restored at least 1 of 2 keys" in result.stderr
+    assert read_prefix(client, "/q/") == {"/q/a": ("1", 0)}
 
 
 def test_history_and_diff_show_past_revisions(member: Member, client: CtlClient) -> None:
