@@ -50,7 +50,7 @@ def _parse_iso_time(text: str) -> datetime | None:
     """Parses an ISO 8601 time, by default in the local time zone. Returns None if it is invalid."""
     try:
         return datetime.fromisoformat(text).astimezone()
-    except ValueError:
+    except (ValueError, OverflowError):
         return None
 
 

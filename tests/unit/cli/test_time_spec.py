@@ -55,7 +55,8 @@ def test_time_spec_rejects_the_future(text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "text", ["yesterday 26:00", "25:00", "13-01T10:00", "", "9" * 19, "9999999d"]
+    "text",
+    ["yesterday 26:00", "25:00", "13-01T10:00", "", "9" * 19, "9999999d", "9999-12-31T23:59-23:00"],
 )
 def test_time_spec_rejects_invalid_text(text: str) -> None:
     with pytest.raises(CommandError, match="is not a revision, a time"):
