@@ -9,7 +9,6 @@ import random
 import signal
 import subprocess
 import sys
-import tempfile
 import termios
 import threading
 import time
@@ -25,7 +24,7 @@ import click
 
 from rusd.pb.ranges import prefix_end
 from rusd.runtime.prog_name import program_name
-from rusd.testing import CallFailedError, Cluster, Gateway, Member, cluster
+from rusd.testing import CallFailedError, Cluster, Gateway, Member, cluster, fork_server
 
 _SERVICE_INSTANCES: Final = [
     f"{name}/{number}" for name in ("cart", "search", "users") for number in "123"
@@ -60,13 +59,11 @@ def demo() -> None:
         _kubernetes_workload,
         *(partial(_lock_workload, name) for name in _WORKERS),
     ]
+    archive = fork_server().make_directory("archive")  # removed even if this process is killed
     # Production settings, so that the console does not open with warnings.
-    with (
-        tempfile.TemporaryDirectory(prefix="rusd-demo-") as archive,
-        cluster(
-            3, "--auto-compaction-retention=1h", f"--archive-url=file://{archive}", fsync=True
-        ) as members,
-    ):
+    with cluster(
+        3, "--auto-compaction-retention=1h", f"--archive-url=file://{archive}", fsync=True
+    ) as members:
         with members.leader().gateway() as gateway:
             _wait_for_backup(gateway, 1)
             for name, settings in _CONFIG.items():

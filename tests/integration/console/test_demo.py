@@ -17,6 +17,7 @@ from playwright.sync_api import expect
 
 from tests.integration.console.conftest import OpenPage
 from tests.support.files import count_readable
+from tests.support.members import wait_for
 
 _TIMEOUT_S = 60.0
 
@@ -87,3 +88,14 @@ def test_demo_kills_and_restarts_leader(terminal: Terminal) -> None:
     os.write(terminal.fd, b"q")
     terminal.wait_for_output("removed their data")
     assert os.waitpid(terminal.pid, 0)[1] == 0
+
+
+def test_demo_removes_its_data_when_the_terminal_is_closed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> None:
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    terminal: Terminal = request.getfixturevalue("terminal")
+    terminal.wait_for_output("q: quit")
+    assert any(tmp_path.iterdir())
+    os.kill(terminal.pid, signal.SIGHUP)
+    wait_for(lambda: not any(tmp_path.iterdir()), _TIMEOUT_S, "the removal of the data")
