@@ -97,8 +97,8 @@ async def wait_until_first(client: LocalClient, waiter: LockWaiter) -> rpc.Respo
     """Waits until `waiter` owns the lock, that is, until all older keys in the queue are deleted.
     Returns the header of the response that showed this.
 
-    Returns None as soon as the waiter's own key is gone. On cancellation or error, deletes the
-    waiter's key.
+    Returns None as soon as the waiter's own key is gone. On cancellation or error, it leaves the
+    queue.
     """
     if waiter.is_first:
         return waiter.header
@@ -116,11 +116,33 @@ async def wait_until_first(client: LocalClient, waiter: LockWaiter) -> rpc.Respo
             ]
             await client.watch(lambda _header, _event: True, *watches)
     except LocalCallError:
-        await client.clean_up(waiter.key)
+        await leave_queue(client, waiter)
         raise
     except asyncio.CancelledError:
-        client.clean_up(waiter.key)  # not awaited, or this task would keep the client's request
+        leave_queue(client, waiter)  # not awaited, or this task would keep the client's request
         raise
+
+
+def leave_queue(client: LocalClient, waiter: LockWaiter) -> Awaitable[object]:
+    """Tries to delete the key of a waiter whose call has failed, unless it owns the lock by then.
+
+    This member may have stalled, and the client's retry with the same lease may have got the lock
+    through that key. etcd deletes it all the same, which gives the lock a second holder.
+    """
+    is_first = rpc.Compare(
+        key=waiter.prefix,
+        range_end=prefix_range_end(waiter.prefix),
+        target=rpc.Compare.CREATE,
+        result=rpc.Compare.GREATER,
+        create_revision=waiter.create_revision - 1,
+    )
+    delete = rpc.TxnRequest(
+        compare=[create_revision_equals(waiter.key, waiter.create_revision)],
+        success=[rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=waiter.key))],
+    )
+    return client.detached_txn(
+        rpc.TxnRequest(compare=[is_first], failure=[rpc.RequestOp(request_txn=delete)])
+    )
 
 
 async def _read_key_and_predecessor(

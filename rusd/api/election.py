@@ -6,6 +6,7 @@ from rusd.api.async_handlers import HandlerTasks, SendResponse
 from rusd.api.authenticator import Authenticator
 from rusd.api.concurrency import (
     enqueue_waiter,
+    leave_queue,
     oldest_key_request,
     prefix_range_end,
     queue_prefix,
@@ -53,7 +54,7 @@ class ElectionService:
             try:
                 await _put_leader_value(client, leader, request.value)
             except LocalCallError:
-                await client.clean_up(waiter.key)
+                await leave_queue(client, waiter)
                 raise
         if await wait_until_first(client, waiter) is None:
             # etcd's concurrency package omits this check, and reports a leader whose lease has

@@ -25,7 +25,7 @@ EventHandler: TypeAlias = Callable[[rpc.ResponseHeader, Event], bool]
 """Gets a watch event with the header of its response, and returns whether to stop watching."""
 _PendingResult: TypeAlias = asyncio.Future[bytes | Status]
 
-_DELETE_PATH: Final = b"/etcdserverpb.KV/DeleteRange"
+_TXN_PATH: Final = b"/etcdserverpb.KV/Txn"
 
 
 class LocalCallError(Exception):
@@ -87,21 +87,22 @@ class LocalClient:
 
     def txn(self, request: rpc.TxnRequest) -> Awaitable[rpc.TxnResponse]:
         """Calls KV.Txn."""
-        return self._call(b"/etcdserverpb.KV/Txn", request, rpc.TxnResponse)
+        return self._call(_TXN_PATH, request, rpc.TxnResponse)
 
     def delete(self, key: bytes) -> Awaitable[rpc.DeleteRangeResponse]:
         """Deletes a single key."""
-        return self._call(_DELETE_PATH, rpc.DeleteRangeRequest(key=key), rpc.DeleteRangeResponse)
+        request = rpc.DeleteRangeRequest(key=key)
+        return self._call(b"/etcdserverpb.KV/DeleteRange", request, rpc.DeleteRangeResponse)
 
-    def clean_up(self, key: bytes) -> Awaitable[object]:
-        """Tries to delete a waiter's key, whether or not the result is awaited.
+    def detached_txn(self, request: rpc.TxnRequest) -> Awaitable[object]:
+        """Tries a transaction, whether or not the result is awaited. It raises nothing.
 
         That may outlive the client's call, whose headers no connection counts any more by then.
         """
         credentials = self._authenticator.credentials_of(self._stream.head)
         origin = InProcessPeer(self._origin.common_name, self._origin.remote)
         caller = _UnaryCaller(self._channel, credentials, origin)
-        _, result = caller.start(_DELETE_PATH, rpc.DeleteRangeRequest(key=key))
+        _, result = caller.start(_TXN_PATH, request)
         return result
 
     async def grant_lease(self, seconds: int) -> int:

@@ -146,11 +146,10 @@ def test_deadline_removes_waiter_from_queue(
     client: CompatClient, server: Member, request: pytest.FixtureRequest
 ) -> None:
     expected = {grpc.StatusCode.DEADLINE_EXCEEDED}
-    timeout_s = 0.5
+    timeout_s = 3  # the key stays if the deadline passes while it is being written
     if request.node.callspec.params["server"] == "reference":
         # etcd may reset the stream at the deadline, with the HTTP/2 error code CANCEL.
         expected.add(grpc.StatusCode.CANCELLED)
-        timeout_s = 3  # etcd leaves the key behind if the deadline passes while it is being written
     name = b"deadline"
     assert client.call("Lock", lock.LockRequest(name=name)).code == "OK"
     with server.channel() as channel, pytest.raises(grpc.RpcError) as caught:

@@ -23,6 +23,7 @@ from rusd.pb.rpc_pb2 import (
     LeaseGrantRequest,
     PutRequest,
     RangeRequest,
+    TxnRequest,
     WatchCreateRequest,
 )
 from rusd.statemachine.entry import RequestKind
@@ -114,6 +115,32 @@ async def test_cancelled_call_does_not_delete_the_key_that_its_retry_holds(
         for _ in range(3):
             await member.request(PutRequest(key=b"later"))
         assert b"l/5" in harness.keys
+
+
+@pytest.mark.parametrize("retry", ["none", "holds", "waits anew"])
+async def test_late_cleanup_deletes_no_key_that_a_retry_relies_on(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, retry: str
+) -> None:
+    """A member can stall until the client has retried on another one, with the same lease."""
+    async with lock_service(tmp_path) as harness:
+        member = harness.member
+        await member.request(PutRequest(key=b"l/holder"))
+        _, stream = harness.lock(FIRST_LOCK_REQUEST)
+        await until(lambda: len(member.storage.watchers), "it waits")
+        delayed: list[TxnRequest] = []
+        monkeypatch.setattr(LocalClient, "detached_txn", lambda _, txn: delayed.append(txn))
+        stream.cancel()
+        await until(lambda: delayed, "the cleanup")
+        if retry == "holds":
+            await member.request(DeleteRangeRequest(key=b"l/holder"))
+            client, _ = harness.lock(FIRST_LOCK_REQUEST)
+            await until(lambda: client.responses, "the lock")
+        elif retry == "waits anew":
+            await member.request(DeleteRangeRequest(key=b"l/5"))
+            harness.lock(FIRST_LOCK_REQUEST)
+            await until(lambda: b"l/5" in harness.keys, "its new key")
+        await member.request(*delayed)
+        assert (b"l/5" in harness.keys) == (retry != "none")
 
 
 @pytest.mark.parametrize("credentials", ["token", "authorization", "certificate"])
@@ -243,19 +270,19 @@ async def test_local_watch_ends_on_compaction_and_raises_on_rejection(
 
 
 @pytest.mark.medium
-async def test_repeated_campaign_updates_its_value_or_resigns(tmp_path: Path) -> None:
+async def test_repeated_campaign_updates_its_value_or_keeps_the_old_one(tmp_path: Path) -> None:
     async with lock_service(tmp_path) as harness:
         await harness.member.request(PrefixQuota(max_bytes=10))
         for value, stored in (
             (b"a", [(b"a", 1)]),
             (b"a", [(b"a", 1)]),
             (b"b", [(b"b", 2)]),
-            (b"exceeds the quota", []),
+            (b"exceeds the quota", [(b"b", 2)]),
         ):
             request = CampaignRequest(name=b"e", lease=5, value=value)
             client, _ = harness.call("/v3electionpb.Election/Campaign", request)
             await until(lambda client=client: client.final_statuses, "the end")
-            assert (client.final_statuses == [None]) == bool(stored)
+            assert (client.final_statuses == [None]) == (value == stored[0][0])
             found = await harness.member.request(RangeRequest(key=b"e/5"))
             assert [(kv.value, kv.version) for kv in found.kvs] == stored
 
