@@ -261,7 +261,7 @@ def member_owner(data_dir: Path, volumes: Volumes) -> tuple[int, int]:
     if _is_for_bitnami(os.environ) and not data_dir.is_relative_to(volumes.rusd):
         top = volumes.containing(data_dir) or volumes.root
         is_bitnamis = not _is_only_for_root(top.stat(), os.W_OK if top == data_dir else os.X_OK)
-        is_bitnamis &= is_new or is_writable
+        is_bitnamis &= is_writable or not exists(data_dir)
     else:
         is_bitnamis = data_dir == volumes.bitnami and is_new and is_writable
     if status.st_uid == 0 and is_bitnamis:

@@ -251,6 +251,8 @@ def test_service_for_bitnami_is_root_only_on_a_volume_that_needs_it(
     assert container.member_owner(tmp_path / data_dir, volumes) == (user, 0)
     (tmp_path / data_dir / "member").chmod(0o700)  # it has run as root, without Bitnami's variables
     assert container.member_owner(tmp_path / data_dir, volumes) == (0, 0)
+    (tmp_path / data_dir / "emptied").mkdir(0o700)
+    assert container.member_owner(tmp_path / data_dir / "emptied", volumes) == (0, 0)
     os.chown(tmp_path / data_dir / "member", 900, 901)
     assert container.member_owner(tmp_path / data_dir, volumes) == (900, 901)
 
