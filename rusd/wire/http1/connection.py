@@ -239,6 +239,10 @@ class Http1Connection(asyncio.Protocol):
         self._upgraded: UpgradedProtocol | None = None
         self._timeout_started_at = monotonic()
         self._bytes_received_and_written = 0
+        self._largest_buffered_write = 0
+        """The largest write since the transport's buffer was last empty, in bytes. The transport
+        keeps a write whole until it has sent all of it.
+        """
         self._is_processing = self._scheduled = False
         self._must_drain = False
         self._closing = False
@@ -266,12 +270,14 @@ class Http1Connection(asyncio.Protocol):
         self._owner.add_connection(self)
 
     def _limit_write_buffer(self) -> None:
-        """Sets the transport's water marks. While memory is tight, any unsent byte pauses."""
+        """Sets the transport's water marks. While memory is tight, any unsent byte pauses.
+
+        The kernel's buffer keeps the link busy. More would mostly be converted for frozen clients.
+        """
         self._must_drain = self._owner.is_memory_tight
         if self._transport is not None:
-            limits = self.limits
-            marks = limits.stream_high_water, limits.stream_low_water
-            self._transport.set_write_buffer_limits(*((0, 0) if self._must_drain else marks))
+            high = 0 if self._must_drain else self.limits.max_stream_backlog_bytes
+            self._transport.set_write_buffer_limits(high, high // 4)
 
     def connection_lost(self, _exc: Exception | None) -> None:
         self._transport = None
@@ -485,6 +491,8 @@ class Http1Connection(asyncio.Protocol):
         """Writes response bytes, unless the connection is closed."""
         if self._transport is not None:
             self._bytes_received_and_written += len(data)
+            earlier = self._largest_buffered_write if self.has_unread_responses else 0
+            self._largest_buffered_write = max(earlier, len(data))
             self._transport.write(data)
             self._owner.on_buffered(len(data))
 
@@ -527,10 +535,11 @@ class Http1Connection(asyncio.Protocol):
         if self._transport is None:
             return 0
         unsent = self._transport.get_write_buffer_size()
+        output = max(unsent, self._largest_buffered_write) if unsent else 0
         request_bytes = self._exchange.request_bytes if self._exchange is not None else 0
         if self._upgraded is not None:
             request_bytes += self._upgraded.buffered_bytes
-        return len(self._unparsed_input) + self._parser.pending_bytes + request_bytes + unsent
+        return len(self._unparsed_input) + self._parser.pending_bytes + request_bytes + output
 
     @property
     def has_unread_responses(self) -> bool:

@@ -103,7 +103,7 @@ def test_streamed_response_stops_queueing_while_memory_is_tight() -> None:
         while running.run(lambda: exchange.congested):
             assert raw.recv(1 << 20)
         running.run(lambda: hog_memory(0))
-        assert running.run(fill) > ServerLimits().stream_high_water
+        assert running.run(fill) > ServerLimits().max_stream_backlog_bytes
 
 
 POST = b"POST / HTTP/1.1\r\nHost: x\r\n"
@@ -606,6 +606,17 @@ async def test_connection_reports_its_buffers_and_progress_to_the_memory_budget(
     connection.abort()
     assert (connection.buffered_bytes, connection.transferred_bytes) == (0, total)
     assert not server.dispatcher.memory.connections
+
+
+@in_virtual_time
+async def test_write_counts_whole_until_its_last_byte_is_sent() -> None:
+    _, client, exchange = await open_exchange(POST + b"\r\n")
+    client.stalled = True
+    exchange.respond(HttpResponse(200, bytes(50_000)))
+    size = client.unread
+    for unsent, held in (size, size), (1, size), (0, 0):
+        client.unread = unsent
+        assert client.protocol.buffered_bytes == held
 
 
 @pytest.mark.parametrize("is_streamed", [False, True])
