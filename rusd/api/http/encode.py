@@ -1,8 +1,10 @@
 """Encodes protobuf messages as JSON: the standard mapping, with the .proto files' field names."""
 
 import json
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from functools import lru_cache
+from itertools import chain
+from math import inf
 from typing import Final
 
 from google.protobuf.descriptor import Descriptor
@@ -10,6 +12,7 @@ from google.protobuf.json_format import MessageToDict
 from google.protobuf.message_factory import GetMessageClass
 
 from rusd.pb.fields import is_repeated
+from rusd.runtime.steps import Steps
 
 _RUN_BYTES: Final = 64 << 10
 _CHUNK_BYTES: Final = 256 << 10
@@ -25,11 +28,19 @@ def to_json(descriptor: Descriptor, message: bytes) -> bytes:
     return dumps(MessageToDict(parsed, preserving_proto_field_name=True))
 
 
-def to_json_line(descriptor: Descriptor, message: bytes) -> bytes:
+def to_json_incrementally(descriptor: Descriptor, message: bytes) -> Steps[bytes]:
+    """Returns the result of `to_json`, in steps of a few milliseconds."""
+    if len(message) <= _CHUNK_BYTES:
+        return to_json(descriptor, message)
+    return (yield from _join(_json_parts(descriptor, memoryview(message))))
+
+
+def to_json_line(descriptor: Descriptor, message: bytes) -> Steps[bytes]:
     """Converts a message of a server stream to its line in the response."""
     if len(message) <= _CHUNK_BYTES:
         return _to_short_line(descriptor, message)
-    return b"".join([b'{"result":', *to_json_chunks(descriptor, message), b"}\n"])
+    parts = _json_parts(descriptor, memoryview(message))
+    return (yield from _join(chain([b'{"result":'], parts, [b"}\n"])))
 
 
 @lru_cache(maxsize=4)
@@ -38,26 +49,35 @@ def _to_short_line(descriptor: Descriptor, message: bytes) -> bytes:
     return b'{"result":%b}\n' % to_json(descriptor, message)
 
 
-def to_json_chunks(descriptor: Descriptor, message: bytes) -> Iterator[bytes]:
-    """Yields the result of `to_json` in chunks, each of which takes little time and memory.
+class JsonChunks:
+    """The result of `to_json` in chunks. Converted at once, a message takes many times its size."""
 
-    Converted at once, a message takes many times its size, and holds the GIL for long.
-    """
-    chunk = bytearray()
-    for part in _json_parts(descriptor, memoryview(message)):
-        chunk += part
-        if len(chunk) >= _CHUNK_BYTES:
-            yield bytes(chunk)
-            chunk.clear()
-    if chunk:
-        yield bytes(chunk)
+    def __init__(self, descriptor: Descriptor, message: bytes) -> None:
+        self._parts = _json_parts(descriptor, memoryview(message))
+
+    def read(self) -> Steps[bytes]:
+        """Returns the next chunk, which is empty at the end."""
+        return _join(self._parts, _CHUNK_BYTES)
+
+
+def _join(parts: Iterator[bytes], enough_bytes: float = inf) -> Steps[bytes]:
+    joined = []
+    size = 0
+    while size < enough_bytes and (part := next(parts, None)) is not None:
+        joined.append(part)
+        size += len(part)
+        yield None
+    return b"".join(joined)
 
 
 def _json_parts(descriptor: Descriptor, message: memoryview) -> Iterator[bytes]:
-    """Converts each field separately, a repeated one in runs, and a large one recursively."""
+    """Converts each field separately, a repeated one in runs, and a large one recursively. Each
+    part takes little time, and may be empty.
+    """
     separator = b""
     yield b"{"
-    for number, runs in sorted(_field_runs(message).items()):
+    fields = yield from _field_runs(message)
+    for number, runs in sorted(fields.items()):
         if sum(end - start for start, _, end in runs) <= _RUN_BYTES or _is_map(descriptor, number):
             whole = b"".join([message[start:end] for start, _, end in runs])
             if converted := to_json(descriptor, whole)[1:-1]:
@@ -86,9 +106,9 @@ def _is_map(descriptor: Descriptor, number: int) -> bool:
     return entry is not None and bool(entry.GetOptions().map_entry)
 
 
-def _field_runs(message: memoryview) -> dict[int, list[list[int]]]:
+def _field_runs(message: memoryview) -> Generator[bytes, None, dict[int, list[list[int]]]]:
     """Returns, by field number, the offsets [start, first payload, end] of its runs of adjacent
-    occurrences. A run over `_RUN_BYTES` is a single occurrence.
+    occurrences. A run over `_RUN_BYTES` is a single occurrence. Yields an empty part for each run.
     """
     fields: dict[int, list[list[int]]] = {}
     start = 0
@@ -105,6 +125,7 @@ def _field_runs(message: memoryview) -> dict[int, list[list[int]]]:
             runs[-1] = [run_start, run_payload, end]
         else:
             runs.append([start, payload, end])
+            yield b""
         start = end
     return fields
 

@@ -11,7 +11,7 @@ from functools import partial
 from itertools import islice
 from time import monotonic
 from types import MappingProxyType
-from typing import Final, TypeVar
+from typing import Final
 
 from google.protobuf.descriptor import Descriptor
 
@@ -24,16 +24,16 @@ from rusd.api.http.decode import (
     decode_first_request,
 )
 from rusd.api.http.encode import (
+    JsonChunks,
     dumps,
     error_body,
     error_json,
-    to_json,
-    to_json_chunks,
+    to_json_incrementally,
     to_json_line,
 )
 from rusd.api.http.routes import GatewayRoute
 from rusd.api.http.status import HTTP_STATUS
-from rusd.runtime.steps import TimeSlice
+from rusd.runtime.steps import Steps, Task, TimeSlice, in_loop_shares, run_to_completion
 from rusd.wire.grpc import Code, Status, parse_timeout
 from rusd.wire.http import HeaderFields, HttpExchange, HttpRequest, HttpResponse
 from rusd.wire.http1.connection import Http1Exchange
@@ -47,25 +47,16 @@ from rusd.wire.refusals import Limit
 from rusd.wire.round_robin import RoundRobinScheduler
 from rusd.wire.service import RequestHeaders
 
-T = TypeVar("T")
-
 _JSON_CONTENT_TYPE: Final = "application/json"
 _JSON_CONTENT_TYPE_HEADER: Final = ("Content-Type", _JSON_CONTENT_TYPE)
 _METADATA_HEADER_PREFIX: Final = "grpc-metadata-"
 _OK_HEADERS: Final[HeaderFields] = (("Grpc-Metadata-Content-Type", "application/grpc"),)
 _search_token_cookie: Final = re.compile(r'(?:^|[;,]) *token="?([^";, ]*)').search
 _MAX_INLINE_JSON_BYTES: Final = 32 * 1024
-"""The largest message that is converted to or from JSON on the event loop, which takes about a
-millisecond. Larger ones are converted on a thread.
-"""
+"""The largest message that is converted to or from JSON at once, in about a millisecond."""
 
 _MAX_UNCHUNKED_BYTES: Final = 1024 * 1024
 """A larger unary response is converted to JSON in chunks, as fast as the client reads them."""
-
-_MAX_QUEUED_RESPONSE_BYTES: Final = 1024 * 1024
-"""How many bytes of a stream's responses may wait for conversion to JSON. Beyond this, the gateway
-applies backpressure to the service.
-"""
 
 
 class JsonGateway:
@@ -79,13 +70,15 @@ class JsonGateway:
         max_message_bytes: int,
         max_txn_ops: int,
     ) -> None:
-        """Large JSON bodies are converted on the executor `background`."""
+        """Large request bodies are parsed on the executor `background`."""
         self._routes = routes
         self._channel = channel
         self._max_message_bytes = max_message_bytes
         self._max_txn_ops = max_txn_ops
         self._executor = background
         self._loop = asyncio.get_running_loop()
+        self._encodings: deque[tuple[Steps[bytes], Callable[[bytes], None]]] = deque()
+        """The arguments of `encode` for large responses. The first is in progress."""
 
     def handle(self, request: HttpRequest, exchange: HttpExchange) -> None:
         """Translates one HTTP request into a gRPC call, and writes its result to `exchange`."""
@@ -108,28 +101,46 @@ class JsonGateway:
                 return
             self._read_first_request(route, head, exchange, request.body)
 
-    @property
-    def is_memory_tight(self) -> bool:
-        """Whether streamed responses must stop queueing."""
-        return self._channel.dispatcher.memory.is_tight
-
     def hold(self, exchange: HttpExchange, size_bytes: int) -> Reservation:
         """Counts a response that waits for its conversion towards the memory budget."""
         reservation = Reservation(self._channel.dispatcher.memory, ("", exchange.remote))
         reservation.resize(size_bytes)
         return reservation
 
-    def run_conversion(
-        self, size_bytes: int, convert: Callable[[], T], on_done: Callable[[T], None]
-    ) -> None:
-        """Runs the JSON conversion `convert`, and passes its result to `on_done`. It runs on a
-        thread if the input, of `size_bytes` bytes, is too large for the event loop.
-        """
-        if size_bytes <= _MAX_INLINE_JSON_BYTES:
-            on_done(convert())
+    def parse(self, body: RequestBodyParser, on_done: Callable[[None], None]) -> None:
+        """Calls `body.parse_more`, on a thread if its input is large, and then `on_done`."""
+        if body.size_bytes <= _MAX_INLINE_JSON_BYTES:
+            body.parse_more()
+            on_done(None)
             return
-        future = self._loop.run_in_executor(self._executor, convert)
+        future = self._loop.run_in_executor(self._executor, body.parse_more)
         future.add_done_callback(lambda ended: on_done(ended.result()))
+
+    def encode(self, size: int, steps: Steps[bytes], on_done: Callable[[bytes], None]) -> None:
+        """Runs the `steps` that convert `size` bytes of a response, and passes on their result.
+
+        Large ones run one after the other, so that only one has uncounted memory. They use no
+        thread: for as long as that is busy, each callback of the event loop waits for the GIL.
+        """
+        if size <= _MAX_INLINE_JSON_BYTES:
+            on_done(run_to_completion(steps))
+            return
+        self._encodings.append((steps, on_done))
+        if len(self._encodings) == 1:
+            task = Task(in_loop_shares(self._encode_queued(), monotonic), self._loop.call_soon)
+            self._loop.call_soon(task.run_step)
+
+    def _encode_queued(self) -> Steps[None]:
+        while self._encodings:
+            steps, on_done = self._encodings[0]
+            try:
+                on_done((yield from steps))
+            except Exception as error:  # a bug must not stop the other clients' responses
+                context = {"message": "a JSON response failed", "exception": error}
+                self._loop.call_exception_handler(context)
+            self._encodings.popleft()
+            if self._encodings:  # otherwise `encode` starts another task
+                yield None
 
     def _read_first_request(
         self, route: GatewayRoute, head: RequestHeaders, exchange: HttpExchange, data: bytes
@@ -162,7 +173,7 @@ class JsonGateway:
     ) -> None:
         exchange.listener = body
         body.on_parsed = partial(self._start_call, route, head, exchange, body)
-        self.run_conversion(body.size_bytes, body.parse_more, body.report_parsed)
+        self.parse(body, body.report_parsed)
 
     def _start_call(
         self,
@@ -390,7 +401,7 @@ class _RequestFeeder:
         self._parse_more()
 
     def _parse_more(self) -> None:
-        self._gateway.run_conversion(self._body.size_bytes, self._body.parse_more, self._on_parsed)
+        self._gateway.parse(self._body, self._on_parsed)
 
     def _on_parsed(self, _: None) -> None:
         self._is_paused = False
@@ -407,7 +418,7 @@ class _UnaryResponder:
         self.origin = _origin_of(exchange)
         self.call: CallHandle | None = None
         self._reservation: Reservation | None = None
-        self._chunks: Iterator[bytes] | None = None
+        self._chunks: JsonChunks | None = None
         """The rest of a large response, while it waits for the client to read."""
         exchange.listener = self
 
@@ -418,14 +429,13 @@ class _UnaryResponder:
             return
         self._reservation = self._gateway.hold(self._exchange, len(result))
         if len(result) <= _MAX_UNCHUNKED_BYTES:
-            self._gateway.run_conversion(
-                len(result), partial(to_json, self._response_type, result), self._send_ok
-            )
+            steps = to_json_incrementally(self._response_type, result)
+            self._gateway.encode(len(result), steps, self._send_ok)
             return
         self._release_slot()  # the client may be waiting for another response before it reads this
         self._reservation.set_client_paced(is_paced=True)
         self._exchange.begin(200, (_JSON_CONTENT_TYPE_HEADER, *_OK_HEADERS))
-        self._chunks = to_json_chunks(self._response_type, result)
+        self._chunks = JsonChunks(self._response_type, result)
         self.writable()
 
     def _send_ok(self, body: bytes) -> None:
@@ -433,7 +443,7 @@ class _UnaryResponder:
         self._release_slot()
         self._exchange.respond(HttpResponse(200, body, _JSON_CONTENT_TYPE, _OK_HEADERS))
 
-    def _send_chunk(self, chunks: Iterator[bytes], chunk: bytes) -> None:
+    def _send_chunk(self, chunks: JsonChunks, chunk: bytes) -> None:
         if chunk and not self._exchange.is_finished:
             self._exchange.write(chunk)
             self._chunks = chunks
@@ -462,9 +472,8 @@ class _UnaryResponder:
         chunks = self._chunks
         if chunks is not None and not self._exchange.congested:
             self._chunks = None
-            self._gateway.run_conversion(
-                _MAX_UNCHUNKED_BYTES, lambda: next(chunks, b""), partial(self._send_chunk, chunks)
-            )
+            send = partial(self._send_chunk, chunks)
+            self._gateway.encode(_MAX_UNCHUNKED_BYTES, chunks.read(), send)
 
 
 class _StreamResponder:
@@ -501,8 +510,8 @@ class _StreamResponder:
 
     @property
     def congested(self) -> bool:
-        limit = 0 if self._gateway.is_memory_tight else _MAX_QUEUED_RESPONSE_BYTES
-        return self._exchange.congested or self._reservation.size_bytes > limit
+        """Whether a message is unsent. Converting ahead wastes CPU time on frozen clients."""
+        return self._exchange.congested or self._reservation.size_bytes > 0
 
     def message(self, data: bytes, /) -> None:
         self._queued_messages.append(data)
@@ -533,11 +542,8 @@ class _StreamResponder:
         while self._queued_messages and not self._is_converting:
             message = self._queued_messages.popleft()
             self._is_converting = True
-            self._gateway.run_conversion(
-                len(message),
-                partial(to_json_line, self._route.response_type, message),
-                partial(self._write_line, len(message)),
-            )
+            steps = to_json_line(self._route.response_type, message)
+            self._gateway.encode(len(message), steps, partial(self._write_line, len(message)))
         if self._final_status and not self._is_converting:
             self._end(self._final_status.pop())
 

@@ -9,11 +9,12 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message_factory import GetMessageClass
 
-from rusd.api.http.encode import to_json, to_json_chunks, to_json_line
+from rusd.api.http.encode import JsonChunks, to_json, to_json_incrementally, to_json_line
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.fields import is_repeated
 from rusd.pb.kv_pb2 import KeyValue
 from rusd.pb.overview_pb2 import Report
+from rusd.runtime.steps import run_to_completion
 from tests.support.declared_rpcs import ROUTES
 
 LIST = rpc.RangeResponse(
@@ -24,6 +25,11 @@ LIST = rpc.RangeResponse(
     ],
     more=True,
 )
+
+
+def to_json_chunks(descriptor: Any, message: bytes) -> list[bytes]:
+    chunks = JsonChunks(descriptor, message)
+    return list(iter(lambda: run_to_completion(chunks.read()), b""))
 
 
 @pytest.mark.parametrize(
@@ -40,7 +46,7 @@ LIST = rpc.RangeResponse(
 )
 def test_json_chunks_are_small_and_add_up(message: Any) -> None:
     arguments = message.DESCRIPTOR, message.SerializeToString()
-    chunks = list(to_json_chunks(*arguments))
+    chunks = to_json_chunks(*arguments)
     assert b"".join(chunks) == to_json(*arguments)
     assert max(map(len, chunks)) < 512 << 10
 
@@ -92,5 +98,6 @@ def test_json_chunks_and_lines_agree_with_json_format() -> None:
             parsed = GetMessageClass(kind).FromString(message)
             expected = MessageToDict(parsed, preserving_proto_field_name=True)
             assert json.loads(b"".join(to_json_chunks(kind, message))) == expected
-            line, rest = to_json_line(kind, message).split(b"\n")
+            assert json.loads(run_to_completion(to_json_incrementally(kind, message))) == expected
+            line, rest = run_to_completion(to_json_line(kind, message)).split(b"\n")
             assert (json.loads(line), rest) == ({"result": expected}, b"")

@@ -17,7 +17,6 @@ from rusd.wire.dispatcher import BatchDispatcher
 from rusd.wire.grpc import Code, Status
 from rusd.wire.http import HeaderFields, HttpRequest, HttpResponse, HttpStreamListener
 from rusd.wire.inprocess import InProcessChannel
-from rusd.wire.memory_budget import Reservation
 from rusd.wire.refusals import Limit
 from rusd.wire.service import ServerStream, StreamMethod, UnaryCall, UnaryMethod
 from tests.support.declared_rpcs import ROUTES
@@ -223,17 +222,36 @@ async def test_streamed_messages_of_mixed_size_stay_in_order() -> None:
     assert [len(each.get("cancel_reason", "")) for each in seen] == sizes
 
 
-@pytest.mark.parametrize("is_tight", [False, True])
-async def test_gateway_stream_queues_only_while_there_is_memory(is_tight: bool) -> None:
+async def test_gateway_stream_pauses_its_service_during_a_conversion() -> None:
     services = GatewayHarness()
     services.send_request("/v3/watch", "{}")
     (stream,) = services.streams
-    memory = services.dispatcher.memory
-    Reservation(memory, ("", "another client")).resize(memory.capacity_bytes * is_tight)
     stream.send(WatchResponse(cancel_reason="x" * 400_000).SerializeToString())
-    assert stream.congested == is_tight
+    assert stream.congested
     await until(lambda: not stream.congested, "the message is converted")
-    assert "writable" in services.events or not is_tight
+    assert "writable" in services.events
+
+
+async def test_large_responses_are_converted_in_order_and_let_other_work_run(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """One that raises an exception fails alone."""
+    monkeypatch.setattr("rusd.runtime.steps.STEP_DURATION_S", -1.0)
+    failures: list[object] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: failures.append(context))
+    services = GatewayHarness()
+    exchanges = [services.send_request("/v3/watch", "{}") for _ in range(4)]
+    await until(lambda: len(services.streams) == len(exchanges), "the calls start")
+    valid = WatchResponse(cancel_reason="x" * 100_000).SerializeToString()
+    for stream, message in zip(services.streams, (valid, valid[:-1], valid, valid), strict=True):
+        stream.send(message)
+    seen = set()
+    async with asyncio.timeout(TIMEOUT_S):
+        while not exchanges[-1].written:
+            await asyncio.sleep(0)
+            seen.add(tuple(len(each.lines) for each in exchanges))
+    assert seen - {(0, 0, 0, 0)} == {(1, 0, 0, 0), (1, 0, 1, 0), (1, 0, 1, 1)}
+    assert len(failures) == 1
 
 
 async def test_gateway_stream_applies_backpressure_to_service() -> None:
@@ -270,7 +288,6 @@ async def test_stream_disconnect_is_reported_once() -> None:
     stream.finish()
     assert services.events.count("closed") == 1
     await until(lambda: exchange.written, "the running conversion ends")
-    await asyncio.wrap_future(services.thread.submit(int))
     assert (len(exchange.lines), services.dispatcher.memory.reserved_bytes) == (1, 0)
 
 
