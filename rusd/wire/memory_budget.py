@@ -144,7 +144,7 @@ class Reservation:
             self.cover_request(0)
             self.resize(0)
         if self.waiter is not None:
-            self.waiter = None
+            self.waiter.leave()
             self._budget.on_usage_changed()  # the next waiter may fit
 
 
@@ -152,7 +152,7 @@ class _Waiter:
     def __init__(self, reservation: Reservation, size: int, resume: Callable[[], None]) -> None:
         self.reservation = reservation
         self.size = size
-        self.resume = resume
+        self._resume: Callable[[], None] | None = resume
         self.checks_as_first = 0
 
     def __lt__(self, other: "_Waiter") -> bool:
@@ -162,6 +162,14 @@ class _Waiter:
     def is_stale(self) -> bool:
         """Whether it has got its memory, or was cancelled. Its queues drop it lazily."""
         return self.reservation.waiter is not self
+
+    def leave(self) -> Callable[[], None]:
+        """Makes it stale, and returns `resume`, through which it would keep its call's request."""
+        resume = self._resume
+        assert resume is not None
+        self._resume = None
+        self.reservation.waiter = None
+        return resume
 
 
 class _Overtaker:
@@ -361,9 +369,9 @@ class MemoryBudget:
             heappop(waiters)
 
     def _admit(self, waiter: _Waiter) -> None:
-        waiter.reservation.waiter = None
+        resume = waiter.leave()
         waiter.reservation.resize(waiter.size)
-        self._loop.call_soon(waiter.resume)
+        self._loop.call_soon(resume)
 
     def check_slow_clients(self) -> None:
         """Closes slow clients' connections if they keep other work waiting. Runs every second."""

@@ -3,6 +3,7 @@
 import asyncio
 import gzip
 import logging
+import weakref
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -546,3 +547,20 @@ async def test_small_slow_reader_is_not_closed_for_memory_that_prompt_ones_hold(
         prompt.transferred_bytes += 10 * MIB
         budget.check_slow_clients()
     assert not budget.refusals.counts[Limit.SLOW_CLIENT]
+
+
+@in_virtual_time
+async def test_cancelled_waiter_does_not_keep_its_call() -> None:
+    """It stays in the queue for up to a second, in which a flood can bring 100 MB of requests."""
+    budget = new_budget()
+    Reservation(budget, ("", "holder")).resize(budget.capacity_bytes)
+    reservation = Reservation(budget, ("", "cancelled"))
+    with pytest.raises(MemoryUnavailableError):
+        reservation.take(MIB)
+    call = asyncio.Event()
+    reservation.wait(call.set)
+    kept = weakref.ref(call)
+    del call
+    assert kept() is not None
+    reservation.release()
+    assert kept() is None
