@@ -139,7 +139,7 @@ async def test_late_cleanup_deletes_no_key_that_a_retry_relies_on(
             await member.request(DeleteRangeRequest(key=b"l/5"))
             harness.lock(FIRST_LOCK_REQUEST)
             await until(lambda: b"l/5" in harness.keys, "its new key")
-        await member.request(*delayed)
+        await member.request(delayed[0])
         assert (b"l/5" in harness.keys) == (retry != "none")
 
 
