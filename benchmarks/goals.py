@@ -411,6 +411,8 @@ DEFICIT_CAUSES: Final = {
     "1m-restore": "etcd copies the file. rusd converts each record to RocksDB's rows.",
     "fleet-keepalive": f"The tool opens a stream for each renewal. {_CONFIRMED}",
     "fleet-watch": _UNBATCHED,
+    "resume-cpu": "Each watcher takes a step for each batch of past events.",
+    "resume-wait": "New connections share the event loop with the catch-up.",
     "10m-disk": "A value below 1 KiB is stored twice, to save a lookup.",
     "10m-snapshot": "etcd sends its file as it is. rusd reads its events twice to convert them.",
     "p99-quiet": "Unknown. The two were level in an earlier run.",
