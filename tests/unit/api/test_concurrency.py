@@ -117,7 +117,7 @@ async def test_cancelled_call_does_not_delete_the_key_that_its_retry_holds(
         assert b"l/5" in harness.keys
 
 
-@pytest.mark.parametrize("retry", ["none", "holds", "waits anew"])
+@pytest.mark.parametrize("retry", ["none", "holds", "waits again"])
 async def test_late_cleanup_deletes_no_key_that_a_retry_relies_on(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, retry: str
 ) -> None:
@@ -135,7 +135,7 @@ async def test_late_cleanup_deletes_no_key_that_a_retry_relies_on(
             await member.request(DeleteRangeRequest(key=b"l/holder"))
             client, _ = harness.lock(FIRST_LOCK_REQUEST)
             await until(lambda: client.responses, "the lock")
-        elif retry == "waits anew":
+        elif retry == "waits again":
             await member.request(DeleteRangeRequest(key=b"l/5"))
             harness.lock(FIRST_LOCK_REQUEST)
             await until(lambda: b"l/5" in harness.keys, "its new key")
