@@ -549,6 +549,8 @@ class CallTable:
             streams[stream] = None
         else:
             stream.delivery_postponed = False
+            # A response has scheduled it again. Another step would repeat an HTTP request.
+            streams.pop(stream, None)
         if not stream.remote_closed:
             self.inbound.update_stream_window(stream)
         elif not stream.delivery_postponed:

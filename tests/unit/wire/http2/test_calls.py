@@ -279,6 +279,20 @@ async def test_postponed_messages_of_every_stream_are_delivered() -> None:
 
 
 @in_virtual_time
+async def test_postponed_stream_that_responds_is_half_closed_once() -> None:
+    class Talkative(Silent):
+        def message(self, data: bytes) -> None:
+            self.stream.send(data + bytes(20_000))
+
+    client: ScriptedClient = ScriptedClient(
+        StreamMethod("/test.Test/Talk", lambda each: Talkative(client.service, cast(Stream, each)))
+    )
+    client.dispatcher.message_scheduler.exhaust_slice()
+    await client.send(call(1, "Talk"))
+    assert client.events().count("half_closed") == 1
+
+
+@in_virtual_time
 async def test_connection_identifies_its_latest_user_until_it_is_lost() -> None:
     client = ScriptedClient()
     client.dispatcher.user_of = lambda _, head: head.metadata[b"token"].decode()

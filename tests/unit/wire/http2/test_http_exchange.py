@@ -221,3 +221,20 @@ async def test_streamed_response_pauses_and_is_reset_if_it_fails(
     assert await client.read(after_s=2) == ["RST_STREAM 1 INTERNAL_ERROR"]
     exchange.write(b"too late")
     assert (await client.read(), handler.events) == ([], ["writable"] * has_body + ["closed"])
+
+
+@pytest.mark.usefixtures("virtual_clock")
+@in_virtual_time
+async def test_postponed_request_is_handled_once_although_it_responds_at_once() -> None:
+    """A second run, with an empty body, would replace a watch's listener and stall it."""
+    bodies: list[bytes] = []
+
+    def stream_response(request: HttpRequest, exchange: HttpExchange) -> None:
+        bodies.append(request.body)
+        exchange.begin(200, [])
+        exchange.write(b"created")
+
+    client = ScriptedClient(handler=stream_response)
+    client.dispatcher.message_scheduler.exhaust_slice()
+    assert await client.send(call(1, "x", b"", JSON)) == ["HEADERS 1 200", "DATA 1 7"]
+    assert bodies == [bytes(5)]
