@@ -848,6 +848,8 @@ class CallTable:
         if self.is_over_share:
             return
         for stream in list(self.congested_streams):
+            if stream not in self.congested_streams:  # an earlier handler has closed it
+                continue
             if stream.send_queue.size <= (0 if stream.must_drain else self.limits.stream_low_water):
                 del self.congested_streams[stream]
                 if stream.handler is not None:

@@ -117,6 +117,12 @@ class Router:
             length = parse_content_length(metadata)
         except Http2StreamError:
             return RouteResult(_EMPTY_HEADERS, rejection=b"")
+        if self._plain_http_method is not None and not (
+            pseudo[b":method"] == b"POST" and _is_grpc(metadata.get(b"content-type", b""))
+        ):
+            # Its handler enforces grpc-timeout, as over HTTP/1.1: HTTP clients ignore trailers.
+            head = RequestHeaders(pseudo[b":path"], pseudo | metadata, None, content_length=length)
+            return RouteResult(head, method=self._plain_http_method)
         timeout = metadata.pop(b"grpc-timeout", None)
         try:
             timeout_s = None if timeout is None else parse_timeout(timeout)
@@ -136,15 +142,10 @@ class Router:
         path = pseudo[b":path"]
         encoding = metadata.get(b"grpc-encoding", b"identity")
         content_type = metadata.get(b"content-type", b"")
-        is_post = pseudo[b":method"] == b"POST"
-        is_grpc = content_type == _GRPC_CONTENT_TYPE or _is_grpc(content_type)
-        if self._plain_http_method is not None and not (is_post and is_grpc):
-            head = RequestHeaders(path, pseudo | metadata, timeout_s, content_length=length)
-            return RouteResult(head, method=self._plain_http_method)
         head = RequestHeaders(path, metadata, timeout_s, encoding, length)
-        if not is_post:
+        if pseudo[b":method"] != b"POST":
             return RouteResult(head, rejection=encode_http_error(b"405"))
-        if not is_grpc:
+        if not _is_grpc(content_type):
             text = f'invalid gRPC request content-type "{content_type.decode("latin-1")}"'
             status = encode_trailers(Status(Code.INVALID_ARGUMENT, text))
             return RouteResult(head, rejection=_UNSUPPORTED_MEDIA_TYPE + status)
@@ -177,6 +178,8 @@ class Router:
 
 def _is_grpc(content_type: bytes) -> bool:
     base = _GRPC_CONTENT_TYPE
+    if content_type == base:
+        return True
     kind = content_type.lower()
     return kind.startswith(base) and kind[len(base) : len(base) + 1] in (b"", b"+", b";")
 

@@ -6,7 +6,7 @@ from typing import NoReturn, cast
 import pytest
 
 from rusd.wire.grpc import Code, Status
-from rusd.wire.http2.frames import encode_frame, encode_window_update
+from rusd.wire.http2.frames import ErrorCode, encode_frame, encode_window_update
 from rusd.wire.http2.streams import Stream
 from rusd.wire.latency import LatencyRecorder
 from rusd.wire.refusals import Limit
@@ -290,6 +290,30 @@ async def test_postponed_stream_that_responds_is_half_closed_once() -> None:
     client.dispatcher.message_scheduler.exhaust_slice()
     await client.send(call(1, "Talk"))
     assert client.events().count("half_closed") == 1
+
+
+@in_virtual_time
+async def test_stream_that_another_ones_handler_closes_is_not_notified() -> None:
+    class Closing(Silent):
+        def writable(self) -> None:
+            super().writable()
+            client.calls.reset(3, ErrorCode.CANCEL)
+
+    client: ScriptedClient = ScriptedClient(
+        StreamMethod(
+            "/test.Test/Closing", lambda each: Closing(client.service, cast(Stream, each))
+        ),
+        stream_high_water=500,
+    )
+    await client.send(headers(1, "Closing"), headers(3, "Closing"))
+    client.connection.pause_writing()
+    for stream in client.service.streams:
+        stream.send(bytes(1000))
+        assert stream.congested
+    client.connection.resume_writing()
+    await client.read()
+    assert client.events() == ["open", "open", "writable", "closed"]
+    assert await client.send(call(5, "Echo")) == response(5, 5)
 
 
 @in_virtual_time

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from rusd.wire.grpc import Code, Status
 from rusd.wire.http import HttpExchange, HttpRequest, HttpResponse
 from rusd.wire.http2 import frames
 from rusd.wire.http2.frames import ErrorCode
@@ -208,8 +209,7 @@ async def test_streamed_response_pauses_and_is_reset_if_it_fails(
     handler: RecordingHandler, method: str
 ) -> None:
     client = ScriptedClient(handler=handler.handle, stream_high_water=500)
-    fields = [(":method", method), (":path", "/parts"), ("grpc-timeout", "1S")]
-    await client.send(call(1, "", b"", *fields))
+    await client.send(call(1, "", b"", (":method", method), (":path", "/parts")))
     (exchange,) = handler.open
     exchange.begin(200, [])
     client.connection.pause_writing()
@@ -218,7 +218,9 @@ async def test_streamed_response_pauses_and_is_reset_if_it_fails(
     assert exchange.congested == has_body
     client.connection.resume_writing()
     assert await client.read() == ["HEADERS 1 200"] + ["DATA 1 1000"] * has_body
-    assert await client.read(after_s=2) == ["RST_STREAM 1 INTERNAL_ERROR"]
+    (stream,) = client.calls.streams.full_streams()
+    client.calls.abort(stream, Status(Code.INTERNAL, "failed"))
+    assert await client.read() == ["RST_STREAM 1 INTERNAL_ERROR"]
     exchange.write(b"too late")
     assert (await client.read(), handler.events) == ([], ["writable"] * has_body + ["closed"])
 
@@ -238,3 +240,16 @@ async def test_postponed_request_is_handled_once_although_it_responds_at_once() 
     client.dispatcher.message_scheduler.exhaust_slice()
     assert await client.send(call(1, "x", b"", JSON)) == ["HEADERS 1 200", "DATA 1 7"]
     assert bodies == [bytes(5)]
+
+
+@pytest.mark.usefixtures("virtual_clock")
+@pytest.mark.parametrize("timeout", ["1S", "invalid"])
+@in_virtual_time
+async def test_grpc_timeout_is_left_to_the_http_handler(timeout: str) -> None:
+    """An HTTP client would take a response that gRPC's trailers cut short for a complete one."""
+    seen: list[tuple[HttpRequest, HttpExchange]] = []
+    client = ScriptedClient(handler=lambda *both: seen.append(both))
+    await client.send(call(1, "x", b"", JSON, ("grpc-timeout", timeout)))
+    assert await client.read(after_s=2) == []
+    ((request, exchange),) = seen
+    assert (request.headers["grpc-timeout"], exchange.is_finished) == (timeout, False)
