@@ -331,7 +331,7 @@ async def test_server_closes_a_stalled_client_that_exhausts_the_memory() -> None
 
 @pytest.mark.parametrize(
     ("sent", "limits"),
-    [(GREETING, (256 * KIB, 128 * KIB)), (b"GET", (MIB, 256 * KIB))],
+    [(GREETING, (256 * KIB, 128 * KIB)), (b"GET", (64 * KIB, 16 * KIB))],
     ids=["HTTP/2", "HTTP/1.1"],
 )
 @in_virtual_time
