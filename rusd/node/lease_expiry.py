@@ -134,13 +134,23 @@ class LeaseExpirer:
         if self._is_expiring:
             self._checkpoint(self._lessor)
 
-    def checkpoint_before_transfer(self) -> None:
-        """On the leader, checkpoints the leases that expire first, so that the next leader
-        continues their countdowns. It proposes one request, because writes wait for all of them.
+    def checkpoint_before_transfer(self) -> list[Lease]:
+        """On the leader, checkpoints and returns the leases that expire first, so that the next
+        leader continues their countdowns. It proposes one request, because writes wait for all.
         """
-        if self._is_expiring:
-            expiry = attrgetter("expires_at")
-            self._checkpoint(nsmallest(_MAX_CHECKPOINTS_PER_REQUEST, self._lessor, key=expiry))
+        if not self._is_expiring:
+            return []
+        leases = nsmallest(_MAX_CHECKPOINTS_PER_REQUEST, self._lessor, key=attrgetter("expires_at"))
+        self._checkpoint(leases)
+        return leases
+
+    async def prepare_transfer(self) -> None:
+        """Calls `checkpoint_before_transfer`, and waits until the checkpoint is applied. On a busy
+        leader it is queued at first, and the queue would be lost with the leadership.
+        """
+        leases = self.checkpoint_before_transfer()
+        while any(each.pending_checkpoints and each.id in self._lessor for each in leases):
+            await asyncio.sleep(_BACKLOG_CHECK_INTERVAL_S)
 
     def restore_full_ttl(self, lease: Lease, caller: Responder) -> None:
         """Proposes a lease checkpoint that resets the persisted remaining TTL to the full TTL, for

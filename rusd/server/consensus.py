@@ -276,7 +276,7 @@ class Consensus:
     def _connect_components(self, config: Config, storage: Storage) -> None:
         """Lets events flow. Every component must exist by now."""
         self.peers.register_stream_handler(ConnectionType.SNAPSHOT, self.snapshot_receiver.receive)
-        self.leadership.on_priority_transfer.append(self.lease_expirer.checkpoint_before_transfer)
+        self.leadership.on_priority_transfer.append(self.lease_expirer.prepare_transfer)
         self.snapshot_sender.on_sent.append(self.raw_node.report_snapshot_sent)
         self.snapshot_receiver.on_swap.append(storage.watchers.on_snapshot_installed)
         after_entry = self.entry_applier.after_entry

@@ -9,7 +9,7 @@ import pytest
 from rusd.extensions.archive.limits import ARCHIVE_LIMITS
 from rusd.maintenance.diagnostics import DoctorCheck, run_checks
 from rusd.node.leadership.ranking import TransferReason
-from rusd.pb.rpc_pb2 import DeleteRangeRequest, LeaseGrantRequest, MoveLeaderRequest
+from rusd.pb.rpc_pb2 import AlarmType, DeleteRangeRequest, LeaseGrantRequest, MoveLeaderRequest
 from rusd.raft.message import MessageKind
 from rusd.raft.progress import ProgressState
 from tests.sim.gray_links import DELAYED, MTU_BLACK_HOLE, STUCK_CONNECTION, THROTTLED, GrayFault
@@ -312,10 +312,23 @@ def test_tie_breaker_leads_only_while_it_must(bed: LeadershipTestbed) -> None:
     assert bed.reasons("m3") == {"leader-priority"}
 
 
-def test_priority_transfer_continues_the_countdown_of_leases(bed: LeadershipTestbed) -> None:
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_priority_transfer_continues_the_countdown_of_leases(
+    bed: LeadershipTestbed, is_busy: bool
+) -> None:
+    """While the WAL is written, the checkpoint waits in the proposer's queue."""
     bed.begin(0, 1, 0)
+    leader = bed.members["m1"]
     request = LeaseGrantRequest(ID=1, TTL=60).SerializeToString()
-    bed.members["m1"].call("/etcdserverpb.Lease/LeaseGrant", request, lambda _: None)
+    leader.call("/etcdserverpb.Lease/LeaseGrant", request, lambda _: None)
+    consensus = leader.opened.consensus
+
+    async def start_write() -> None:
+        consensus.proposer.clear_alarm(AlarmType.NOSPACE, 1)
+        consensus.proposer.flush()
+
+    if is_busy:
+        consensus.leadership.on_priority_transfer.insert(0, start_write)
     bed.sleep(20)
     assert bed.leaders == ["m2"]
     lessor = bed.members["m2"].opened.storage.lessor

@@ -10,7 +10,7 @@
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
@@ -142,8 +142,10 @@ class LeadershipPolicy:
         self._remediation_log = remediation_log
         self._log = log
         self._loop = replica.loop
-        self.on_priority_transfer: list[Callable[[], None]] = []
-        """Callbacks that may propose a healthy leader's last entries before it yields."""
+        self.on_priority_transfer: list[Callable[[], Awaitable[None]]] = []
+        """Callbacks that commit a healthy leader's last entries. It waits for them before it
+        yields, because a transfer holds back proposals.
+        """
         self._holds_s: dict[TransferReason, float] = {}
         self._problems: dict[TransferReason, Callable[[], object]] = {}
         self._latent_problems: dict[TransferReason, Callable[[], object]] = {}
@@ -441,9 +443,10 @@ class LeadershipPolicy:
         self._remediation_log.record(kind, _describe(reason), to=f"{target:x}")
         explanation = _RULES[reason].explanation
         if reason is TransferReason.PRIORITY:
-            for callback in self.on_priority_transfer:
-                callback()
-            await asyncio.sleep(0)  # the transfer would hold back their proposals
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._links.stall_timeout_s):
+                    for callback in self.on_priority_transfer:
+                        await callback()
         if reason is not TransferReason.NO_PROGRESS:
             with suppress(LeaderTransferError, TimeoutError):
                 async with asyncio.timeout(self._links.stall_timeout_s):

@@ -287,15 +287,22 @@ async def test_voter_with_higher_priority_takes_over_if_its_links_pass_a_trial(
     leader.trial_reports = trial_reports
     handovers_at_flush: list[int] = []
 
-    def propose() -> None:
-        leader.replica.loop.call_soon(
-            lambda: handovers_at_flush.append(len(leader.replica.handovers))
-        )
+    async def propose() -> None:
+        await asyncio.sleep(0)
+        handovers_at_flush.append(len(leader.replica.handovers))
 
     leader.policy.on_priority_transfer.append(propose)
     assert await leader.handovers(14) == handovers
     assert leader.trials == [(2, MIN_TRIAL_BYTES), (3, MIN_TRIAL_BYTES)]
     assert handovers_at_flush == [0] * len(handovers)
+
+
+@in_virtual_time
+async def test_priority_transfer_does_not_wait_for_its_last_entries_forever() -> None:
+    leader = await healthy_leader()
+    leader.reports[3] = {"priority": 1}
+    leader.policy.on_priority_transfer.append(lambda: asyncio.sleep(1000))
+    assert [each[1:3] for each in await leader.handovers(20)][:1] == [("transfer", 3)]
 
 
 @in_virtual_time
