@@ -1,6 +1,5 @@
 """Salvage of real data directories: each key is either current or reported as lost."""
 
-import gc
 import os
 import shutil
 import subprocess
@@ -40,6 +39,7 @@ from rusd.storage.wal import Wal, read_past_corruption
 from rusd.storage.wal_dir import resolve_wal_directory
 from tests.support.limits import SMALL_WAL
 from tests.support.members import rusd_command
+from tests.support.mvcc.release import release_backend
 from tests.support.storage.corruption import flip_bit, largest_file
 
 pytestmark = pytest.mark.slow
@@ -78,12 +78,8 @@ class SalvageSource:
                 wal.append([entry], HardState(1, 0, min(self.index, last)))
 
     def files(self) -> dict[Path, bytes]:
-        """Returns the contents of all files except RocksDB's LOG.
-
-        RocksDB writes to LOG when its last handle is garbage-collected.
-        """
-        paths = (path for path in self.data.rglob("*") if path.is_file() and path.name != "LOG")
-        return {path: path.read_bytes() for path in paths}
+        """Returns the contents of all files."""
+        return {path: path.read_bytes() for path in self.data.rglob("*") if path.is_file()}
 
     def corrupt_wal(self, text: bytes) -> None:
         (segment,) = (self.data / "member" / "wal").glob("*.log")
@@ -163,9 +159,11 @@ def _build_source(data: Path, *, has_auth: bool = False) -> SalvageSource:
             keyspace.set_state_row(AUTH_ENABLED_ROW, b"\x01")
             keyspace.write()
         wal.sync()
-        return SalvageSource(
+        source = SalvageSource(
             data, _live_keys(keyspace), keyspace.revision, keyspace.consistent_index.log_index
         )
+        release_backend(keyspace)  # or RocksDB would stay open, and keep compacting the files
+    return source
 
 
 @pytest.fixture
@@ -257,7 +255,6 @@ def test_salvage_never_exports_a_deleted_key_or_an_old_value(
 def test_salvage_reports_rows_that_were_lost_with_valid_checksums(
     source: SalvageSource, lost: str, loss: str
 ) -> None:
-    gc.collect()  # the keyspace that wrote the data still holds its lock
     with closing(Engine(source.data / "member")) as engine:
         rows = scan(engine.tables.latest, b"", None)
         small = [each for each in rows if len(each[1]) > KEY_META_BYTES]
@@ -302,7 +299,6 @@ def test_salvage_applies_no_entry_that_depends_on_a_lost_value(source: SalvageSo
 def test_salvage_applies_no_entry_if_keys_may_be_lost_together_with_the_totals(
     source: SalvageSource,
 ) -> None:
-    gc.collect()  # the keyspace that wrote the data still holds its lock
     with closing(Engine(source.data / "member")) as engine:
         engine.tables.state.delete(b"totals")
     for table in LATEST_TABLE, EVENTS_TABLE:
