@@ -255,15 +255,15 @@ class BackupChain:
                 for segment in segments:
                     header = segment.header
                     reached = segment.header.sequence
+                    # A new writer voids the partial segments that it finds with an empty segment.
+                    if not header.is_partial and header.end == header.start:
+                        pending = []
                     if segment.payload:
                         pending.append(self._save(segment, file, file.tell()))
                         advance(len(segment.payload))
                     if header.is_partial:
                         continue
-                    # A writer that finds partial segments voids them with an empty segment.
-                    self._groups.append(
-                        _SegmentGroup(header, [] if header.end == header.start else pending)
-                    )
+                    self._groups.append(_SegmentGroup(header, pending))
                     pending = []
                     if reached >= manifest.sequence:
                         self.last_header = header

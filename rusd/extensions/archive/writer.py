@@ -250,7 +250,10 @@ class SegmentWriter:
                 payload.add(block)
             if writer is not None:
                 # Base backups lack these rows, and the current user may write on for days.
-                row = pb.Row(name=writer[0], value=writer[1])
+                # It counts as the last change, so that no restore to an earlier point has it.
+                row = pb.Row(
+                    name=writer[0], value=writer[1], index=end.index, next_revision=end.revision + 1
+                )
                 payload.add(self._compress(encode_changes(pb.Changes(state=[row]))))
             # 3. End it with a segment that makes the position restorable.
             self._covered_index = end.index

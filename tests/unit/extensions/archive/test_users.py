@@ -3,8 +3,11 @@
 from typing import Any
 from unittest.mock import patch
 
+import pytest
+
 from rusd.api import errors
 from rusd.extensions.archive.query_client import QueryClient
+from rusd.extensions.archive.writer import SegmentCut, SegmentWriter
 from rusd.pb import insight_pb2 as pb
 from rusd.pb.rpc_pb2 import (
     AuthUserAddRequest,
@@ -14,10 +17,11 @@ from rusd.pb.rpc_pb2 import (
     PutRequest,
 )
 from rusd.statemachine.entry import RequestKind
+from rusd.statemachine.revision_authors import author_of
 from rusd.wire.grpc import Code, Status
 from rusd.wire.service import UnaryMethod
 from tests.support.archive.harness import ArchiveHarness
-from tests.support.inprocess_member import RunningMember, running, unary_call
+from tests.support.inprocess_member import RunningMember, running, unary_call, until
 from tests.support.users import USER_PERMISSIONS, AuthUsers, IdentifiedClient
 from tests.unit.api.test_auth import AuthHarness
 
@@ -78,6 +82,51 @@ async def test_restored_cluster_has_the_users_of_the_recovery_target(
             assert not await can_log_in(
                 member, NEW_PASSWORD if password == OLD_PASSWORD else OLD_PASSWORD
             )
+
+
+async def test_author_survives_the_base_backup_of_an_idle_cluster(archive: ArchiveHarness) -> None:
+    """The base backup's segment then has no change, but it names the current author."""
+    put = PutRequest(key=b"a")
+    async with archive.run_member("data") as member:
+        users = AuthUsers(member)
+        await users.set_up()
+        await users.request("writer", RequestKind.PUT, put)
+        await archive.wait_caught_up(member)
+        await archive.advance(member, member.archiver.settings.base_interval + 10)
+        await users.request("writer", RequestKind.PUT, put)
+        await archive.wait_caught_up(member)
+        revision = member.keyspace.revision
+    async with running(archive.root / archive.restore()) as member:
+        assert author_of(member.keyspace.backend.state, revision) == "writer"
+
+
+async def test_restore_has_no_author_from_after_the_recovery_target(
+    archive: ArchiveHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """One segment has the target, the next author's first write, and its repeated row."""
+    put = PutRequest(key=b"a")
+    cut = SegmentWriter.cut
+    async with archive.run_member("data") as member:
+        users = AuthUsers(member)
+        await users.set_up()
+        await archive.wait_caught_up(member)
+        target = member.keyspace.revision + 1
+
+        async def cut_after_writes(writer: SegmentWriter, **_: bool) -> SegmentCut:
+            monkeypatch.setattr(SegmentWriter, "cut", cut)
+            for user in "writer", "writer", "both":
+                await users.request(user, RequestKind.PUT, put)
+            return await cut(writer, with_digest=True)
+
+        monkeypatch.setattr(SegmentWriter, "cut", cut_after_writes)
+        await until(lambda: member.keyspace.revision == target + 2, "the writes")
+        await archive.wait_caught_up(member)
+    data = archive.root / archive.restore(f"--at={target}", "--bump-revision=0")
+    async with running(data) as member:
+        for _ in range(3):
+            await AuthUsers(member).request("root", RequestKind.PUT, put)
+        state = member.keyspace.backend.state
+        assert [author_of(state, target + each) for each in range(4)] == ["writer", *["root"] * 3]
 
 
 async def assert_queries_use_current_permissions(users: AuthUsers) -> None:

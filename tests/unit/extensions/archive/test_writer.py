@@ -321,4 +321,6 @@ def test_only_a_base_backups_segment_repeats_the_current_author(bed: ArchiveTest
     (segment,) = (each for each in bed.segments()[known:] if each.payload)
     assert segment.header.sequence == bed.manifests()[-1].sequence
     (changes,) = decode_changes(payload_of(segment))
-    assert [*changes.state] == [Row(name=AUTHOR_ROW_PREFIX + U64.pack(2), value=b"root")]
+    name = AUTHOR_ROW_PREFIX + U64.pack(2)
+    index = segment.header.end.index
+    assert [*changes.state] == [Row(name=name, value=b"root", index=index, next_revision=3)]
