@@ -95,7 +95,7 @@ class ContiguousHistory:
                 (U64.unpack(name[-U64.size :])[0], user)
                 for name, user in backup.revision_author_rows()
             ]
-        self.revision_authors = [(at, user.decode()) for at, user in writers if at <= last_revision]
+        self.revision_authors = sorted((at, user.decode()) for at, user in writers)
         labels = [(each.last, each.time // 1000) for each in chain.changes() if each.time]
         self.revision_times = [(self.base.end.revision, self.base.time // 1000), *labels]
         """Pairs of a revision and a Unix time in seconds by which that revision had been
@@ -161,9 +161,6 @@ class ArchivedKeyRange:
             self._histories.append(ContiguousHistory(chain, start, end, last_revision))
         self._revision_times = sorted(
             {each for history in self._histories for each in history.revision_times}
-        )
-        self._revision_authors = sorted(
-            {each for history in self._histories for each in history.revision_authors}
         )
 
     def close(self) -> None:
@@ -242,11 +239,12 @@ class ArchivedKeyRange:
 
     def author_of(self, revision: int) -> str:
         """Returns the user who wrote a revision; empty if that is not known."""
-        at = bisect_right(self._revision_authors, revision, key=itemgetter(0))
-        if not at:
-            return ""
-        _, author = self._revision_authors[at - 1]
-        return author
+        for history in reversed(self._histories):
+            at = bisect_right(history.revision_authors, revision, key=itemgetter(0))
+            if at and revision <= history.last_revision:  # the author may change in a gap
+                _, author = history.revision_authors[at - 1]
+                return author
+        return ""
 
 
 def _base_backups_with_ancestors(

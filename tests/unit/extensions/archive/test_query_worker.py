@@ -254,6 +254,19 @@ def test_queries_read_both_sides_of_a_gap(built: TimelineBuilder, server: QueryS
         value_at(server, time=9)
 
 
+def test_author_from_before_a_gap_does_not_extend_over_it(
+    built: TimelineBuilder, server: QueryServer
+) -> None:
+    built.write(changes=written_by(b"ann", 2))
+    built.write(changes=written_by(b"lost", 3))
+    built.write(b"other", changes=written_by(b"bob", 4))
+    built.back_up()
+    built.write()
+    built.segments[3].unlink()
+    revisions = get_history(server, history(1)).revisions
+    assert [each.user for each in revisions] == ["bob", "", "ann"]
+
+
 def test_cache_is_used_unless_new_changes_matter(
     built: TimelineBuilder, server: QueryServer
 ) -> None:
@@ -288,7 +301,7 @@ def test_history_omits_what_two_restores_have_undone(built: TimelineBuilder) -> 
         assert page_of(server, history(1)) == ([8, 2], False)
         last, first = get_history(server, history(1)).revisions
         assert first.user == "ann"
-        assert last.user != "undone"
+        assert not last.user
         with pytest.raises(GapError, match="after revision 2: the cluster was restored"):
             get_keys(server, keys_at(3))
 
