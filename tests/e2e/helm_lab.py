@@ -325,7 +325,8 @@ def lose_one_volume(_: ServiceClients) -> None:
     pod = f"{_RELEASE}-0"
     before = members()[pod]
     delete_volumes(pod)
-    wait_until("a new member ID", lambda: members(f"{_RELEASE}-1")[pod][0] != before[0])
+    # The new member has no name until it has caught up.
+    wait_until("a new member ID", lambda: members(f"{_RELEASE}-1").get(pod, before)[0] != before[0])
     wait_for_voters(3)
 
 
