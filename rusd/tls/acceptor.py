@@ -1,5 +1,9 @@
 """Performs the TLS handshakes of inbound connections, with a timeout and a concurrency limit.
 
+A handshake waits either for this member's CPU or for its client. New connections are held back in
+the kernel's queue only for the first reason. A client decides how long the second kind of wait
+lasts, so it could otherwise keep everybody else from connecting.
+
 Failures are logged, except for identical ones in quick succession.
 """
 
@@ -38,8 +42,6 @@ class HandshakeLimits:
     """
     max_pending: int = 1024
     """Maximum concurrent handshakes. Beyond this, the oldest one is aborted."""
-    stall_timeout: float = 2.0
-    """Seconds for which new connections wait for the oldest handshake, if many are pending."""
 
 
 class TlsAcceptor:
@@ -63,13 +65,13 @@ class TlsAcceptor:
         self._log = log
         self._limits = limits
         self._pending_handshakes: dict[TlsTransport, asyncio.TimerHandle] = {}
-        self._progressed_at = 0.0
-        """When the oldest handshake last completed, or few were pending, in the loop's time."""
-        self._failure_surplus = 0
-        """How many more of the recent handshakes have failed than succeeded."""
         # A signature takes up to a few milliseconds, and hundreds of clients may connect at the
         # same time.
         self._scheduler = RoundRobinScheduler(self._schedule_run)
+        self._trickle_scheduler = RoundRobinScheduler(self._schedule_run)
+        """Runs the handshakes whose clients send their messages in pieces. One byte at a time
+        would keep a handshake queued until its timeout, so this queue does not pause accepting.
+        """
         self._is_run_scheduled = False
         self._address_check_tasks = BackgroundTasks()
         self._log_suppressed_until: dict[str, float] = {}
@@ -88,28 +90,22 @@ class TlsAcceptor:
                 self.contexts.get(),
                 self._on_connected,
                 on_handshake_done,
-                scheduler=self._scheduler,
+                on_handshake_data=self._on_handshake_data,
             ),
         )
 
     def max_accepts(self) -> int:
-        """Returns how many connections a listener may accept now.
-
-        Accepting faster than handshakes complete would abort those of honest clients. So the
-        pending ones stay within half of their limit, unless they stall or mostly fail: clients
-        without a certificate must not keep the others waiting.
+        """Returns how many connections a listener may accept now: as many as the queue of
+        handshakes that wait for CPU time has room for.
         """
-        now = asyncio.get_running_loop().time()
-        half = self._limits.max_pending // 2
-        room = min(
-            half - len(self._pending_handshakes),
-            _MAX_QUEUED_HANDSHAKES - self._scheduler.queued_count,
-        )
-        if room > 0:
-            self._progressed_at = now
-            return room
-        is_stalled = now - self._progressed_at > self._limits.stall_timeout
-        return 1 if is_stalled or 2 * self._failure_surplus > half else 0
+        return max(0, _MAX_QUEUED_HANDSHAKES - self._scheduler.queued_count)
+
+    def _on_handshake_data(self, transport: TlsTransport) -> None:
+        scheduler = self._trickle_scheduler if transport.is_trickling else self._scheduler
+        if scheduler.has_time():
+            transport.run_step()
+        else:
+            scheduler.enqueue(transport)
 
     def _schedule_run(self) -> None:
         if not self._is_run_scheduled:
@@ -119,6 +115,7 @@ class TlsAcceptor:
     def _run_scheduler(self) -> None:
         self._is_run_scheduled = False
         self._scheduler.run()
+        self._trickle_scheduler.run()
 
     def stop(self) -> None:
         """Aborts all pending handshakes."""
@@ -169,12 +166,9 @@ class TlsAcceptor:
             self._accept(factory, transport)
 
     def _accept(self, factory: _ProtocolFactory, transport: TlsTransport) -> None:
-        if transport is next(iter(self._pending_handshakes), None):
-            self._progressed_at = asyncio.get_running_loop().time()
         timer = self._pending_handshakes.pop(transport, None)
         if timer is not None:
             timer.cancel()
-            self._failure_surplus = max(self._failure_surplus - 1, 0)
             if not transport.is_closing():
                 transport.open(factory())
 
@@ -183,7 +177,6 @@ class TlsAcceptor:
         if timer is None:
             return
         timer.cancel()
-        self._failure_surplus = min(self._failure_surplus + 1, self._limits.max_pending)
         transport.write(rejection)
         transport.close()
         now = asyncio.get_running_loop().time()

@@ -13,7 +13,9 @@ from typing import Final
 
 from rusd.config import Config
 from rusd.config.url import Url
+from rusd.runtime.fd_limit import current_fd_limit
 from rusd.runtime.log import Logger
+from rusd.runtime.memory_plan import plan_memory
 from rusd.tls.acceptor import HandshakeLimits, TlsAcceptor
 from rusd.tls.config import (
     TlsConfig,
@@ -33,6 +35,8 @@ _MAX_PENDING_PEER_HANDSHAKES: Final = 64
 """Maximum concurrent handshakes on the peer URLs. It is low so that unauthenticated clients cannot
 use up the file descriptors reserved for peers.
 """
+_HANDSHAKE_BYTES: Final = 64 << 10
+"""The approximate memory of a handshake that waits for its client, mostly OpenSSL's buffers."""
 
 
 def setup_client_tls(config: Config, log: Logger) -> TlsAcceptor | None:
@@ -82,12 +86,20 @@ def _create_acceptor(settings: TlsConfig, verifier: PeerCertVerifier, log: Logge
     )
     contexts = _reloading_context(partial(server_context, trust=verifier.trust), settings, log)
     common_name_is_user = settings.endpoint == "client" and settings.client_cert_auth
-    limits = (
-        HandshakeLimits()
-        if settings.endpoint == "client"
-        else HandshakeLimits(max_pending=_MAX_PENDING_PEER_HANDSHAKES)
+    is_client = settings.endpoint == "client"
+    limits = HandshakeLimits(
+        max_pending=max_pending_client_handshakes() if is_client else _MAX_PENDING_PEER_HANDSHAKES
     )
     return TlsAcceptor(settings.endpoint, contexts, verifier, common_name_is_user, log, limits)
+
+
+def max_pending_client_handshakes() -> int:
+    """Returns how many handshakes fit into an eighth of the member's memory, and into half of its
+    file descriptors. With 2 GiB, that is 4,096.
+
+    A lower limit would abort the handshakes of a fleet that reconnects over a slow link.
+    """
+    return min(plan_memory().total_bytes // 8 // _HANDSHAKE_BYTES, current_fd_limit() // 2)
 
 
 def _reloading_context(

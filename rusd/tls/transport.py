@@ -16,7 +16,6 @@ from typing import Any, Final, cast
 from rusd.tls.blocking_socket import TlsSocket
 from rusd.tls.error_messages import describe_tls_error
 from rusd.wire.address import remote_address
-from rusd.wire.round_robin import RoundRobinScheduler
 
 _MAX_RECORD_BYTES: Final = 16 << 10
 """One read returns at most one record (RFC 8446, section 5.1), but allocates what it asks for.
@@ -46,13 +45,14 @@ class TlsTransport:
         on_connected: Callable[["TlsTransport"], None],
         on_handshake_done: Callable[["TlsTransport", Exception | None], None],
         server_hostname: str | None = None,
-        scheduler: RoundRobinScheduler | None = None,
+        on_handshake_data: Callable[["TlsTransport"], None] | None = None,
     ) -> None:
         """`on_connected` is called when TCP connects. `on_handshake_done` is called with None on
         success, or with the error after which the connection is closed.
 
-        `scheduler` shares event loop time among handshakes. With `server_hostname`, this is the
-        client side. Raises ssl.SSLError or ValueError.
+        If `on_handshake_data` is given, it is called when handshake data arrives, and decides when
+        to process that data with `run_step`. With `server_hostname`, this is the client side.
+        Raises ssl.SSLError or ValueError.
         """
         self._incoming_bio = ssl.MemoryBIO()
         self._outgoing_bio = ssl.MemoryBIO()
@@ -72,7 +72,9 @@ class TlsTransport:
         self._common_name: str | None = None
         self._on_connected = on_connected
         self._on_handshake_done = on_handshake_done
-        self._scheduler = scheduler
+        self._on_handshake_data = on_handshake_data
+        self.is_trickling = False
+        """Whether the latest handshake data was incomplete, so that no response was due."""
         self._state = _TlsState.HANDSHAKE
         self._tcp_transport: asyncio.Transport
         self._protocol: asyncio.Protocol | None = None
@@ -114,14 +116,14 @@ class TlsTransport:
         if self._state is _TlsState.OPEN:
             self._decrypt_and_deliver()
         elif self._state is _TlsState.HANDSHAKE:
-            if self._scheduler is None or self._scheduler.has_time():
+            if self._on_handshake_data is None:
                 self._continue_handshake()
             else:
-                self._scheduler.enqueue(self)
+                self._on_handshake_data(self)
 
     def run_step(self) -> bool:
-        """Continues a TLS handshake that the scheduler had postponed. Returns False, because the
-        next step needs more data from the network.
+        """Processes the handshake data that has arrived. Returns False, because the next step
+        needs more data from the network. Implements `Schedulable`.
         """
         self._continue_handshake()
         return False
@@ -155,9 +157,12 @@ class TlsTransport:
     def _continue_handshake(self) -> None:
         if self._state is not _TlsState.HANDSHAKE or self._tcp_transport.is_closing():
             return
+        has_input = bool(self._received)
         try:
             while not self._try_handshake():
                 if not self._received:
+                    if has_input:
+                        self.is_trickling = not self._outgoing_bio.pending
                     self._flush()
                     return
         except (OSError, ValueError) as error:

@@ -80,7 +80,8 @@ class Listener:
 
         If `bound` is given, it must already listen on that address, and is duplicated instead.
         `max_accepts` returns how many connections the protocol can take now. The others wait in the
-        kernel's queue. Raises OSError if the address cannot be bound.
+        kernel's queue. It is called again in the next event loop iteration, so it may return 0 only
+        while the loop has other work. Raises OSError if the address cannot be bound.
         """
         self._protocol_factory = protocol_factory
         self._fd_quota = fd_quota or FdQuota()
@@ -120,15 +121,12 @@ class Listener:
     def _resume(self) -> None:
         self._loop.add_reader(self._socket.fileno(), self._accept)
 
-    def _pause(self, poll: Callable[[], None]) -> None:
+    def _pause(self, now: float) -> None:
         self._loop.remove_reader(self._socket.fileno())
-        self._poll_timer = self._loop.call_later(_POLL_INTERVAL_S, poll)
+        self._poll_timer = self._loop.call_later(_POLL_INTERVAL_S, self._poll_free_fds, now)
 
     def _accept(self) -> None:
-        count = min(self._max_accepts(), _MAX_ACCEPTS_PER_ITERATION)
-        if not count:
-            self._pause(self._resume)
-        for _ in range(count):
+        for _ in range(min(self._max_accepts(), _MAX_ACCEPTS_PER_ITERATION)):
             try:
                 accepted, _ = self._socket.accept()
             except (BlockingIOError, ConnectionAbortedError):
@@ -141,7 +139,7 @@ class Listener:
                 if self._has_free_fd():
                     continue
             self._fd_quota.on_exhausted()
-            self._pause(partial(self._poll_free_fds, monotonic()))
+            self._pause(monotonic())
             return
 
     async def _set_up(self, accepted: socket.socket) -> None:
@@ -166,7 +164,7 @@ class Listener:
         if self._has_free_fd():
             self._resume()
         else:
-            self._pause(partial(self._poll_free_fds, now))
+            self._pause(now)
 
 
 def bind_tcp(host: str, port: int) -> socket.socket:

@@ -15,7 +15,9 @@ from typing import Any, cast
 
 import pytest
 
+from rusd.runtime.memory_plan import plan_memory
 from rusd.runtime.steps import ITERATION_BUDGET_S, STEP_DURATION_S
+from rusd.tls import endpoint
 from rusd.tls.acceptor import HandshakeLimits, TlsAcceptor
 from rusd.tls.config import TlsConfig
 from rusd.tls.context import dial_context, server_context
@@ -323,32 +325,99 @@ async def test_acceptor_evicts_oldest_handshakes_at_limit(
             writer.close()
 
 
-@pytest.mark.parametrize("others", ["none", "stall", "fail and stall"])
-async def test_fleet_beyond_the_handshake_limit_waits_only_for_handshakes_that_advance(
-    certs: CertificateDirectory, logs: CapturedLog, others: str
+def client_hello(certs: CertificateDirectory) -> bytes:
+    outgoing = ssl.MemoryBIO()
+    client = client_context(certs).wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname="localhost")
+    with suppress(ssl.SSLWantReadError):
+        client.do_handshake()
+    return outgoing.read()
+
+
+@pytest.mark.parametrize("others", ["are silent", "stall after their hello"])
+@pytest.mark.parametrize("other_count", [9, 30])
+async def test_handshakes_that_wait_for_their_clients_do_not_delay_a_new_client(
+    certs: CertificateDirectory, logs: CapturedLog, others: str, other_count: int
 ) -> None:
-    silent_count = 0 if others == "none" else 30
-    stall_timeout = 0.0 if others == "stall" else 10 * TIMEOUT_S
-    limits = HandshakeLimits(10 * TIMEOUT_S, max_pending=10, stall_timeout=stall_timeout)
+    limits = HandshakeLimits(10 * TIMEOUT_S, max_pending=10)
     tls = TlsListener(certs.client_config(), logs, limits, Echo)
     factory = tls.acceptor.wrap(tls.create_protocol)
     listener = Listener("127.0.0.1", 0, factory, max_accepts=tls.acceptor.max_accepts)
-    fleet_size = 1 if silent_count else 30
-    clients = [
-        await asyncio.open_connection(*listener.address) for _ in range(silent_count + fleet_size)
-    ]
-    for _, writer in clients[: 5 if others == "fail and stall" else 0]:
-        writer.close()
+    tls.port = listener.address[1]
     await listener.start()
-    context = client_context(certs)
-    for _, writer in clients[silent_count:]:
-        await asyncio.wait_for(writer.start_tls(context, server_hostname="localhost"), TIMEOUT_S)
-    await until(lambda: len(tls.accepted) == fleet_size, "the whole fleet is connected")
-    assert bool(logs.entries("warn")) == bool(silent_count)
+    clients = []
+    for _ in range(other_count):
+        reader, writer = await asyncio.open_connection(*listener.address)
+        clients.append(writer)
+        if others == "stall after their hello":
+            writer.write(client_hello(certs))
+            assert await asyncio.wait_for(reader.read(1), TIMEOUT_S)
+    await until(lambda: len(tls.acceptor._pending_handshakes) >= 9, "the others are accepted")
+    assert tls.acceptor.max_accepts()
+    assert not await is_rejected(tls, client_context(certs))
+    assert bool(logs.entries("warn")) == (other_count >= limits.max_pending)
     listener.close()
     tls.acceptor.stop()
+    for writer in clients:
+        writer.close()
+
+
+@pytest.mark.parametrize("is_trickled", [False, True])
+async def test_accepts_pause_while_whole_messages_wait_for_cpu_time(
+    certs: CertificateDirectory, logs: CapturedLog, is_trickled: bool
+) -> None:
+    """A client that sends a byte at a time always waits for CPU time, and must not count."""
+    hello = client_hello(certs)
+    async with listening(certs.client_config(), logs) as listener:
+        acceptor = listener.acceptor
+        clients = [await asyncio.open_connection("127.0.0.1", listener.port) for _ in range(70)]
+        await until(lambda: len(acceptor._pending_handshakes) == len(clients), "all are accepted")
+        transports = list(acceptor._pending_handshakes)
+        first_bytes = 1 if is_trickled else 0
+        for transport in transports * first_bytes:
+            transport.data_received(hello[:first_bytes])
+            transport.run_step()
+        acceptor._scheduler.exhaust_slice()
+        for transport in transports:
+            transport.data_received(hello[first_bytes:])
+        assert bool(acceptor.max_accepts()) == is_trickled
+        for reader, writer in clients:
+            assert await asyncio.wait_for(reader.read(1), TIMEOUT_S)
+            writer.close()
+        await until(acceptor.max_accepts, "accepting resumes")
+
+
+async def test_fleet_on_a_slow_link_connects_without_an_aborted_handshake(
+    certs: CertificateDirectory, logs: CapturedLog
+) -> None:
+    """All handshakes are pending at once, because no client has had a response yet."""
+    limits = HandshakeLimits(10 * TIMEOUT_S, max_pending=100)
+    tls = TlsListener(certs.client_config(), logs, limits, Echo)
+    factory = tls.acceptor.wrap(tls.create_protocol)
+    listener = Listener("127.0.0.1", 0, factory, max_accepts=tls.acceptor.max_accepts)
+    clients = [await asyncio.open_connection(*listener.address) for _ in range(limits.max_pending)]
+    await listener.start()
+    await until(lambda: len(tls.acceptor._pending_handshakes) == len(clients), "all are accepted")
+    context = client_context(certs)
+    handshakes = [writer.start_tls(context, server_hostname="localhost") for _, writer in clients]
+    await asyncio.wait_for(asyncio.gather(*handshakes), TIMEOUT_S)
+    await until(lambda: len(tls.accepted) == len(clients), "the whole fleet is connected")
+    assert not logs.entries("warn")
+    listener.close()
     for _, writer in clients:
         writer.close()
+
+
+@pytest.mark.parametrize(
+    ("memory_mib", "fd_limit", "expected"),
+    [(512, 65_536, 1024), (2048, 65_536, 4096), (2048, 1024, 512)],
+)
+def test_handshake_limit_follows_memory_and_file_descriptors(
+    monkeypatch: pytest.MonkeyPatch, memory_mib: int, fd_limit: int, expected: int
+) -> None:
+    plan = replace(plan_memory(), total_bytes=memory_mib << 20)
+    monkeypatch.setattr(endpoint, "plan_memory", lambda: plan)
+    monkeypatch.setattr(endpoint, "current_fd_limit", lambda: fd_limit)
+    assert endpoint.max_pending_client_handshakes() == expected
 
 
 async def test_acceptor_reloads_certificate_and_ca_for_new_handshakes(
