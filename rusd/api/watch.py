@@ -11,6 +11,7 @@ from google.protobuf.message import DecodeError
 
 from rusd.api import errors
 from rusd.api.authenticator import Authenticator, StreamIdentity
+from rusd.api.http.encode import conversion_bytes
 from rusd.api.memory_pool import MemoryPool
 from rusd.api.method_permissions import Access
 from rusd.api.rpc import Audit, Rpc, Streaming
@@ -353,13 +354,14 @@ class WatchStream:
         """Returns whether `chunk` may be sent now. Like a response, it needs room in the memory
         budget only if it is large.
         """
-        size = len(chunk.events)
-        return not self.congested and (size <= UNRESERVED_BYTES or self._has_memory(size))
+        events = chunk.events
+        return not self.congested and (len(events) <= UNRESERVED_BYTES or self._has_memory(events))
 
-    def _has_memory(self, size: int) -> bool:
-        """Returns whether `size` bytes fit the budget. If not, `writable` is called later."""
+    def _has_memory(self, events: bytes) -> bool:
+        """Returns whether `events` fit the budget. If not, `writable` is called later."""
         if self.awaits_memory:
             return False
+        size = conversion_bytes(events) if self._stream.head.is_json else len(events)
         if self._reservation is None:
             remote, user = self.client
             self._reservation = Reservation(self._memory, (user, remote))

@@ -18,6 +18,7 @@ from typing import Final, Protocol
 from rusd.runtime.fair_queue import FairQueue, Flow
 from rusd.runtime.syscalls import trim_heap
 from rusd.wire.refusals import Limit, Refusals
+from rusd.wire.shared_chunks import SharedChunks
 
 UNRESERVED_BYTES: Final = 32 << 10
 """A response or a chunk of events up to this size needs no reservation, and so never waits."""
@@ -49,6 +50,12 @@ class MemoryConsumer(Protocol):
     @property
     def buffered_bytes(self) -> int:
         """Approximate bytes of memory that the connection uses."""
+
+    @property
+    def shared_bytes(self) -> int:
+        """The part of `buffered_bytes` that is in `MemoryBudget.shared_chunks`, and that other
+        connections may therefore refer to as well.
+        """
 
     @property
     def has_unread_responses(self) -> bool:
@@ -226,6 +233,7 @@ class MemoryBudget:
         self.refusals = refusals
         self._loop = asyncio.get_running_loop()
         self.connections: Collection[MemoryConsumer] = ()
+        self.shared_chunks = SharedChunks()
         self.client_paced: set[Reservation] = set()
         self.reserved_bytes = 0
         self.reserved_request_bytes = 0
@@ -299,7 +307,8 @@ class MemoryBudget:
         self.on_usage_changed()
 
     def _measure(self) -> None:
-        self._measured_bytes = sum(each.buffered_bytes for each in self.connections)
+        own_bytes = sum(each.buffered_bytes - each.shared_bytes for each in self.connections)
+        self._measured_bytes = own_bytes + self.shared_chunks.size_bytes
         self._unmeasured_bytes = 0
         for overtaker in self._overtakers:
             overtaker.measure()
@@ -408,20 +417,26 @@ class MemoryBudget:
             if first.checks_as_first > _MAX_CHECKS_TO_DRAIN:
                 # Prompt clients have drained by now. Other traffic can disguise a stalled call.
                 slow = self._holdings()
-        if 0 < self.used_bytes - allowed <= sum(held for held, _ in not_reading):
+        if 0 < self.used_bytes - allowed <= self._total_bytes(not_reading):
             # They are what is in the way, whereas the other slow connections may just be idle.
             wanted = self.used_bytes + sum(waiter.size for waiter in self._waiters_by_size)
             self._close_largest(not_reading, wanted - self.max_reservation_bytes, Limit.SLOW_CLIENT)
         else:
-            self._close_largest(slow, sum(held for held, _ in slow) - allowed, Limit.SLOW_CLIENT)
+            self._close_largest(slow, self._total_bytes(slow) - allowed, Limit.SLOW_CLIENT)
 
     def _holdings(self) -> list[tuple[int, MemoryConsumer]]:
-        """Returns the bytes that closing each connection would free."""
+        """Returns the bytes that each connection holds, alone or together with others."""
         paced: dict[object, int] = {}
         for reservation in self.client_paced:
             _, peer = reservation.flow
             paced[peer] = paced.get(peer, 0) + reservation.size_bytes
         return [(each.buffered_bytes + paced.get(each.peer, 0), each) for each in self.connections]
+
+    def _total_bytes(self, holdings: list[tuple[int, MemoryConsumer]]) -> int:
+        """Returns the most memory that closing all of these connections could free."""
+        shared = sum(connection.shared_bytes for _, connection in holdings)
+        own = sum(held for held, _ in holdings) - shared
+        return own + min(shared, self.shared_chunks.size_bytes)
 
     def _close_largest(
         self, holdings: list[tuple[int, MemoryConsumer]], excess: int, limit: Limit
@@ -431,5 +446,8 @@ class MemoryBudget:
                 return
             reason = f"closed a connection that held {size} of {self.capacity_bytes} bytes"
             self.refusals.record(limit, connection.peer, reason)
+            excess -= size - connection.shared_bytes
+            # A shared chunk is freed only when the last connection that refers to it is closed.
+            shared_before = self.shared_chunks.size_bytes
             connection.abort()
-            excess -= size
+            excess -= shared_before - self.shared_chunks.size_bytes

@@ -144,7 +144,7 @@ class RequestHeaders:
     One is created for most calls, and a named tuple or a dataclass takes ten times as long.
     """
 
-    __slots__ = ("content_length", "encoding", "metadata", "path", "timeout")
+    __slots__ = ("content_length", "encoding", "is_json", "metadata", "path", "timeout")
 
     def __init__(
         self,
@@ -153,6 +153,8 @@ class RequestHeaders:
         timeout: float | None = None,
         encoding: bytes = b"identity",
         content_length: int | None = None,
+        *,
+        is_json: bool = False,
     ) -> None:
         self.path = path
         self.metadata = metadata
@@ -165,6 +167,8 @@ class RequestHeaders:
         self.encoding = encoding
         """The grpc-encoding (compression) of the request messages."""
         self.content_length = content_length
+        self.is_json = is_json
+        """Whether the gateway converts the call's responses to JSON, which needs more memory."""
 
 
 UnaryCall: TypeAlias = tuple[UnaryClient, int, RequestHeaders, bytes]

@@ -5,6 +5,7 @@ from collections.abc import Generator, Iterator
 from functools import lru_cache
 from itertools import chain
 from math import inf
+from time import monotonic
 from typing import Final
 
 from google.protobuf.descriptor import Descriptor
@@ -12,10 +13,21 @@ from google.protobuf.json_format import MessageToDict
 from google.protobuf.message_factory import GetMessageClass
 
 from rusd.pb.fields import is_repeated
-from rusd.runtime.steps import Steps
+from rusd.runtime.steps import Steps, TimeSlice
+
+MAX_SINGLE_STEP_BYTES: Final = 256 << 10
+"""The largest message that is converted without yielding to the event loop."""
 
 _RUN_BYTES: Final = 64 << 10
-_CHUNK_BYTES: Final = 256 << 10
+"""A larger message is converted in parts of about this size."""
+_MIN_CHUNK_BYTES: Final = 32 << 10
+"""Parts are joined until a chunk has this size. The memory budget does not count an unfinished
+chunk, so it must be small.
+"""
+_MAX_SAMPLED_FIELDS: Final = 128
+"""How many fields `conversion_bytes` reads to estimate their number, in about 0.1 ms."""
+_JSON_BYTES_PER_ELEMENT: Final = 128
+"""About how many bytes the field names and the numbers of one event take in JSON."""
 _LENGTH_DELIMITED: Final = 2
 _FIXED_BYTES_BY_WIRE_TYPE: Final = {1: 8, 5: 4}
 
@@ -28,16 +40,30 @@ def to_json(descriptor: Descriptor, message: bytes) -> bytes:
     return dumps(MessageToDict(parsed, preserving_proto_field_name=True))
 
 
-def to_json_incrementally(descriptor: Descriptor, message: bytes) -> Steps[bytes]:
-    """Returns the result of `to_json`, in steps of a few milliseconds."""
-    if len(message) <= _CHUNK_BYTES:
-        return to_json(descriptor, message)
-    return (yield from _join(_json_parts(descriptor, memoryview(message))))
+def to_json_body(descriptor: Descriptor, message: bytes) -> Steps[bytes]:
+    """Calls `to_json` as a single step, for a message of up to `MAX_SINGLE_STEP_BYTES`."""
+    yield from ()
+    return to_json(descriptor, message)
+
+
+def conversion_bytes(message: bytes) -> int:
+    """Estimates the memory for a serialized message and its JSON together, in bytes.
+
+    Base64 adds a third to keys and values. Field names and numbers add a fixed amount to each
+    element of a list, so that the JSON of many small events is four times their size.
+    """
+    view = memoryview(message)
+    sampled_bytes = sampled_fields = 0
+    while sampled_bytes < len(view) and sampled_fields < _MAX_SAMPLED_FIELDS:
+        _, _, sampled_bytes = _read_field(view, sampled_bytes)
+        sampled_fields += 1
+    fields = sampled_fields * len(view) // max(1, sampled_bytes)
+    return len(view) + len(view) * 4 // 3 + fields * _JSON_BYTES_PER_ELEMENT
 
 
 def to_json_line(descriptor: Descriptor, message: bytes) -> Steps[bytes]:
     """Converts a message of a server stream to its line in the response."""
-    if len(message) <= _CHUNK_BYTES:
+    if len(message) <= MAX_SINGLE_STEP_BYTES:
         return _to_short_line(descriptor, message)
     parts = _json_parts(descriptor, memoryview(message))
     return (yield from _join(chain([b'{"result":'], parts, [b"}\n"])))
@@ -57,16 +83,20 @@ class JsonChunks:
 
     def read(self) -> Steps[bytes]:
         """Returns the next chunk, which is empty at the end."""
-        return _join(self._parts, _CHUNK_BYTES)
+        return _join(self._parts, _MIN_CHUNK_BYTES)
 
 
 def _join(parts: Iterator[bytes], enough_bytes: float = inf) -> Steps[bytes]:
     joined = []
     size = 0
-    while size < enough_bytes and (part := next(parts, None)) is not None:
+    time_slice = TimeSlice(monotonic)
+    for part in parts:
         joined.append(part)
         size += len(part)
-        yield None
+        if size >= enough_bytes:
+            break
+        if time_slice.is_over():
+            yield from time_slice.pause()
     return b"".join(joined)
 
 
@@ -93,11 +123,16 @@ def _json_parts(descriptor: Descriptor, message: memoryview) -> Iterator[bytes]:
             if end - start > _RUN_BYTES and field.message_type is not None:
                 yield from _json_parts(field.message_type, message[payload:end])
             else:
-                converted = to_json(descriptor, bytes(message[start:end]))[1:-1]
-                yield converted.removeprefix(name + opening).removesuffix(closing)
+                # A variable would keep a second copy of the JSON while this generator is paused.
+                head = b"{" + name + opening
+                yield _strip(to_json(descriptor, bytes(message[start:end])), head, closing + b"}")
         yield closing
         separator = b","
     yield b"}"
+
+
+def _strip(text: bytes, prefix: bytes, suffix: bytes) -> bytes:
+    return text.removeprefix(prefix).removesuffix(suffix)
 
 
 def _is_map(descriptor: Descriptor, number: int) -> bool:
@@ -113,13 +148,8 @@ def _field_runs(message: memoryview) -> Generator[bytes, None, dict[int, list[li
     fields: dict[int, list[list[int]]] = {}
     start = 0
     while start < len(message):
-        tag, payload = _read_varint(message, start)
-        if tag & 7 in _FIXED_BYTES_BY_WIRE_TYPE:
-            end = payload + _FIXED_BYTES_BY_WIRE_TYPE[tag & 7]
-        else:
-            value, payload = _read_varint(message, payload)
-            end = payload + value if tag & 7 == _LENGTH_DELIMITED else payload
-        runs = fields.setdefault(tag >> 3, [])
+        number, payload, end = _read_field(message, start)
+        runs = fields.setdefault(number, [])
         run_start, run_payload, run_end = runs[-1] if runs else [0, 0, 0]
         if runs and run_end == start and end - run_start <= _RUN_BYTES:
             runs[-1] = [run_start, run_payload, end]
@@ -128,6 +158,15 @@ def _field_runs(message: memoryview) -> Generator[bytes, None, dict[int, list[li
             yield b""
         start = end
     return fields
+
+
+def _read_field(message: memoryview, start: int) -> tuple[int, int, int]:
+    """Returns the number of the field at `start`, and the offsets of its payload and its end."""
+    tag, payload = _read_varint(message, start)
+    if tag & 7 in _FIXED_BYTES_BY_WIRE_TYPE:
+        return tag >> 3, payload, payload + _FIXED_BYTES_BY_WIRE_TYPE[tag & 7]
+    value, payload = _read_varint(message, payload)
+    return tag >> 3, payload, payload + value if tag & 7 == _LENGTH_DELIMITED else payload
 
 
 def _read_varint(data: memoryview, position: int) -> tuple[int, int]:

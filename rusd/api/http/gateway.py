@@ -24,25 +24,25 @@ from rusd.api.http.decode import (
     decode_first_request,
 )
 from rusd.api.http.encode import (
+    MAX_SINGLE_STEP_BYTES,
     JsonChunks,
+    conversion_bytes,
     dumps,
     error_body,
     error_json,
-    to_json_incrementally,
+    to_json_body,
     to_json_line,
 )
 from rusd.api.http.routes import GatewayRoute
 from rusd.api.http.status import HTTP_STATUS
-from rusd.runtime.steps import Steps, Task, TimeSlice, in_loop_shares, run_to_completion
+from rusd.runtime.steps import Scheduler, Steps, Task, TimeSlice, run_to_completion
 from rusd.wire.grpc import Code, Status, parse_timeout
 from rusd.wire.http import HeaderFields, HttpExchange, HttpRequest, HttpResponse
 from rusd.wire.http1.connection import Http1Exchange
 from rusd.wire.http1.websocket import WebSocket
 from rusd.wire.http2.http_exchange import Http2Exchange
 from rusd.wire.inprocess import CallHandle, InProcessChannel, InProcessPeer, InProcessStream
-from rusd.wire.memory_budget import (
-    Reservation,
-)
+from rusd.wire.memory_budget import Reservation
 from rusd.wire.refusals import Limit
 from rusd.wire.round_robin import RoundRobinScheduler
 from rusd.wire.service import RequestHeaders
@@ -54,9 +54,6 @@ _OK_HEADERS: Final[HeaderFields] = (("Grpc-Metadata-Content-Type", "application/
 _search_token_cookie: Final = re.compile(r'(?:^|[;,]) *token="?([^";, ]*)').search
 _MAX_INLINE_JSON_BYTES: Final = 32 * 1024
 """The largest message that is converted to or from JSON at once, in about a millisecond."""
-
-_MAX_UNCHUNKED_BYTES: Final = 1024 * 1024
-"""A larger unary response is converted to JSON in chunks, as fast as the client reads them."""
 
 
 class JsonGateway:
@@ -77,8 +74,7 @@ class JsonGateway:
         self._max_txn_ops = max_txn_ops
         self._executor = background
         self._loop = asyncio.get_running_loop()
-        self._encodings: deque[tuple[Steps[bytes], Callable[[bytes], None]]] = deque()
-        """The arguments of `encode` for large responses. The first is in progress."""
+        self._encodings = Scheduler()
 
     def handle(self, request: HttpRequest, exchange: HttpExchange) -> None:
         """Translates one HTTP request into a gRPC call, and writes its result to `exchange`."""
@@ -116,31 +112,34 @@ class JsonGateway:
         future = self._loop.run_in_executor(self._executor, body.parse_more)
         future.add_done_callback(lambda ended: on_done(ended.result()))
 
-    def encode(self, size: int, steps: Steps[bytes], on_done: Callable[[bytes], None]) -> None:
-        """Runs the `steps` that convert `size` bytes of a response, and passes on their result.
+    def encode(
+        self,
+        exchange: HttpExchange,
+        size_bytes: int,
+        steps: Steps[bytes],
+        on_done: Callable[[bytes], None],
+    ) -> Task | None:
+        """Runs the `steps` that convert `size_bytes` of a response, and passes on their result.
+        Returns the task that does so, or None if the response was small and is already converted.
 
-        Large ones run one after the other, so that only one has uncounted memory. They use no
-        thread: for as long as that is busy, each callback of the event loop waits for the GIL.
+        Connections share the time for large conversions equally, so a short one does not wait for
+        other clients' long ones. The caller must count the memory of an unfinished result. No
+        thread is used, because each callback of the event loop would then wait for the GIL.
         """
-        if size <= _MAX_INLINE_JSON_BYTES:
+        if size_bytes <= _MAX_INLINE_JSON_BYTES:
             on_done(run_to_completion(steps))
-            return
-        self._encodings.append((steps, on_done))
-        if len(self._encodings) == 1:
-            task = Task(in_loop_shares(self._encode_queued(), monotonic), self._loop.call_soon)
-            self._loop.call_soon(task.run_step)
+            return None
+        task = self._encodings.create_task(("", exchange.remote), self._encode(steps, on_done))
+        task.run_step()
+        return task
 
-    def _encode_queued(self) -> Steps[None]:
-        while self._encodings:
-            steps, on_done = self._encodings[0]
-            try:
-                on_done((yield from steps))
-            except Exception as error:  # a bug must not stop the other clients' responses
-                context = {"message": "a JSON response failed", "exception": error}
-                self._loop.call_exception_handler(context)
-            self._encodings.popleft()
-            if self._encodings:  # otherwise `encode` starts another task
-                yield None
+    def _encode(self, steps: Steps[bytes], on_done: Callable[[bytes], None]) -> Steps[None]:
+        yield None  # A task's first step runs at once, outside the scheduler's time.
+        try:
+            on_done((yield from steps))
+        except Exception as error:  # a bug must not stop the other clients' responses
+            context = {"message": "a JSON response failed", "exception": error}
+            self._loop.call_exception_handler(context)
 
     def _read_first_request(
         self, route: GatewayRoute, head: RequestHeaders, exchange: HttpExchange, data: bytes
@@ -409,7 +408,11 @@ class _RequestFeeder:
 
 
 class _UnaryResponder:
-    """Writes the result of a unary call as an HTTP response."""
+    """Writes the result of a unary call as an HTTP response.
+
+    A result that takes several steps to convert is sent in chunks, as fast as the client reads
+    them. Its JSON is therefore never in memory as a whole.
+    """
 
     def __init__(self, gateway: JsonGateway, exchange: HttpExchange, response: Descriptor) -> None:
         self._gateway = gateway
@@ -428,9 +431,9 @@ class _UnaryResponder:
             respond_with_error(self._exchange, result)
             return
         self._reservation = self._gateway.hold(self._exchange, len(result))
-        if len(result) <= _MAX_UNCHUNKED_BYTES:
-            steps = to_json_incrementally(self._response_type, result)
-            self._gateway.encode(len(result), steps, self._send_ok)
+        if len(result) <= MAX_SINGLE_STEP_BYTES:
+            steps = to_json_body(self._response_type, result)
+            self._gateway.encode(self._exchange, len(result), steps, self._send_ok)
             return
         self._release_slot()  # the client may be waiting for another response before it reads this
         self._reservation.set_client_paced(is_paced=True)
@@ -473,12 +476,15 @@ class _UnaryResponder:
         if chunks is not None and not self._exchange.congested:
             self._chunks = None
             send = partial(self._send_chunk, chunks)
-            self._gateway.encode(_MAX_UNCHUNKED_BYTES, chunks.read(), send)
+            self._gateway.encode(self._exchange, MAX_SINGLE_STEP_BYTES, chunks.read(), send)
 
 
 class _StreamResponder:
     """Writes a server stream as newline-delimited JSON: one line per message, and one for
     an error.
+
+    Each line is converted whole and then written at once, because some clients parse each HTTP
+    chunk as one message.
     """
 
     def __init__(self, gateway: JsonGateway, exchange: HttpExchange, route: GatewayRoute) -> None:
@@ -487,11 +493,14 @@ class _StreamResponder:
         self._route = route
         self._feeder: _RequestFeeder | None = None
         self._headers_sent = False
-        self._queued_messages: deque[bytes] = deque()
-        """Serialized response messages that wait to be converted to JSON."""
+        self._queued_messages: deque[tuple[bytes, int]] = deque()
+        """Serialized response messages that wait to be converted to JSON, each with the bytes that
+        are reserved for it.
+        """
         self._reservation = gateway.hold(exchange, 0)
-        """The memory of those messages, and of the one being converted."""
-        self._is_converting = False
+        """The memory of those messages and of the one being converted, including their JSON."""
+        self._conversion: Task | None = None
+        """The conversion of a large message, while it is in progress."""
         self._final_status: list[Status | None] = []
         exchange.listener = self
 
@@ -514,8 +523,9 @@ class _StreamResponder:
         return self._exchange.congested or self._reservation.size_bytes > 0
 
     def message(self, data: bytes, /) -> None:
-        self._queued_messages.append(data)
-        self._add_queued(len(data))
+        size = len(data) if len(data) <= _MAX_INLINE_JSON_BYTES else conversion_bytes(data)
+        self._queued_messages.append((data, size))
+        self._add_queued(size)
         self._flush()
 
     def finished(self, status: Status | None, /) -> None:
@@ -525,8 +535,11 @@ class _StreamResponder:
     # Called by the client's connection.
 
     def closed(self) -> None:
-        self._add_queued(-sum(map(len, self._queued_messages)))
+        if self._conversion is not None:
+            self._conversion.cancel()
+            self._conversion = None
         self._queued_messages.clear()
+        self._reservation.release()
         if self._feeder is not None:
             self._feeder.close()
 
@@ -539,20 +552,21 @@ class _StreamResponder:
 
     def _flush(self) -> None:
         """Writes the queued messages in order, and then the end of the stream."""
-        while self._queued_messages and not self._is_converting:
-            message = self._queued_messages.popleft()
-            self._is_converting = True
+        while self._queued_messages and self._conversion is None:
+            message, reserved_bytes = self._queued_messages.popleft()
             steps = to_json_line(self._route.response_type, message)
-            self._gateway.encode(len(message), steps, partial(self._write_line, len(message)))
-        if self._final_status and not self._is_converting:
+            write = partial(self._write_line, reserved_bytes)
+            self._conversion = self._gateway.encode(self._exchange, len(message), steps, write)
+        if self._final_status and self._conversion is None:
             self._end(self._final_status.pop())
 
-    def _write_line(self, size: int, body: bytes) -> None:
-        self._is_converting = False
-        self._add_queued(-size)
+    def _write_line(self, reserved_bytes: int, body: bytes) -> None:
+        was_postponed = self._conversion is not None
+        self._conversion = None
+        self._add_queued(-reserved_bytes)
         self._send_headers(200, (_JSON_CONTENT_TYPE_HEADER, *_OK_HEADERS))
         self._exchange.write(body)
-        if size > _MAX_INLINE_JSON_BYTES:
+        if was_postponed:
             self._flush()
             self.writable()
 
@@ -625,4 +639,4 @@ def _grpc_request_headers(route: GatewayRoute, request: HttpRequest) -> RequestH
         metadata[b"authorization"] = headers["authorization"].encode("latin-1")
     timeout = headers.get("grpc-timeout")
     seconds = parse_timeout(timeout.encode("latin-1")) if timeout else None
-    return RequestHeaders(route.method, MappingProxyType(metadata), seconds)
+    return RequestHeaders(route.method, MappingProxyType(metadata), seconds, is_json=True)

@@ -542,6 +542,11 @@ class Http1Connection(asyncio.Protocol):
         return len(self._unparsed_input) + self._parser.pending_bytes + request_bytes + output
 
     @property
+    def shared_bytes(self) -> int:
+        """Always 0, because the transport has its own copy of each response."""
+        return 0
+
+    @property
     def has_unread_responses(self) -> bool:
         return self._transport is not None and self._transport.get_write_buffer_size() > 0
 

@@ -725,6 +725,7 @@ class CallTable:
         remaining = {stream.id: stream for stream in streams.full_streams()}
         for stream in remaining.values():
             stream.state = RESPONDING  # it may still expire before `close_batch` reaches it
+            self.outbound.discard(stream)  # the memory budget checks at once what this has freed
         self._calls.clear()
         self._calls.update(remaining)
         streams.abandoned_call_count = 0

@@ -510,8 +510,9 @@ class Http2Connection:
         self.calls.transport = transport = cast(asyncio.Transport, transport)
         self.calls.remote = remote_address(transport)
         limits = self._limits
-        low = limits.stream_low_water
-        transport.set_write_buffer_limits(low, low // 2)
+        # Data stays in the send queues once a frame is unsent. The kernel's buffer keeps the link
+        # busy, so a larger buffer here would only hold copies of events for frozen clients.
+        transport.set_write_buffer_limits(MAX_FRAME_BYTES, MAX_FRAME_BYTES // 4)
         local_settings = {
             Setting.MAX_CONCURRENT_STREAMS: limits.max_open_streams,
             Setting.MAX_HEADER_LIST_SIZE: limits.max_header_bytes,
@@ -639,6 +640,10 @@ class Http2Connection:
         block = self._partial_header_block
         header_bytes = 0 if block is None else len(block.data)
         return len(self._buffer) + header_bytes + self.calls.buffered_bytes
+
+    @property
+    def shared_bytes(self) -> int:
+        return self._outbound_flow.shared_bytes
 
     @property
     def has_unread_responses(self) -> bool:

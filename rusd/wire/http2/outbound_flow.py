@@ -5,7 +5,8 @@ stream that is blocked on its own window is skipped until that window opens.
 
 A large response is passed to the transport in chunks, each after the earlier ones were sent. The
 transport writes in order, so if it held 100 MB of one response, small responses and PING ACKs would
-wait behind it.
+wait behind it. The transport also keeps a copy of whatever the kernel does not accept, encrypted
+for that connection. A client that has stopped reading would hold that copy for each large event.
 """
 
 from __future__ import annotations
@@ -32,6 +33,10 @@ if TYPE_CHECKING:
     from rusd.wire.http2.streams import Stream
 
 
+_QUEUED_WRITE_BYTES: Final = 64 << 10
+"""Queued data is passed to the transport in writes of about this size, until the kernel's buffer is
+full.
+"""
 _WRITELINES_MIN_BYTES: Final = 128 << 10
 _WRITELINES_MIN_MEAN_CHUNK_BYTES: Final = 1 << 10
 """The average chunk size above which a large flush (over `_WRITELINES_MIN_BYTES`) uses
@@ -91,6 +96,8 @@ class OutboundFlow:
         """
         self.pinned_bytes = 0
         """The sum of the streams' `SendQueue.pinned_bytes`."""
+        self.shared_bytes = 0
+        """The sum of the streams' `SendQueue.shared_bytes`."""
         self._largest_stream: Stream | None = None
         """The stream with the largest send queue. This is only updated when data is enqueued."""
         self.unflushed_bytes = 0
@@ -109,6 +116,10 @@ class OutboundFlow:
     def can_write(self) -> bool:
         """Whether more DATA may be passed to the transport before the next flush."""
         return self.unflushed_bytes < self._max_flush_bytes and not self.write_paused
+
+    @property
+    def _can_write_queued(self) -> bool:
+        return self.unflushed_bytes < _QUEUED_WRITE_BYTES and self.can_write
 
     @property
     def data_bytes_sent(self) -> int:
@@ -158,18 +169,33 @@ class OutboundFlow:
             self.mark_dirty()
 
     def flush(self, transport: asyncio.Transport | None) -> None:
-        """Writes the buffered frames to `transport`, or discards them if it is None."""
+        """Writes the buffered frames to `transport`, or discards them if it is None. Then writes
+        more queued data for as long as the kernel accepts it, up to `max_flush_bytes` in total.
+        """
+        flushed_bytes = self._write_chunks(transport)
+        while (
+            self.can_send_blocked_streams
+            and transport is not None
+            and flushed_bytes < self._max_flush_bytes
+        ):
+            self.needs_flush = True  # so that the new frames do not request another flush
+            self.send_blocked_streams()
+            flushed_bytes += self._write_chunks(transport)
+
+    def _write_chunks(self, transport: asyncio.Transport | None) -> int:
+        """Passes the buffered frames to `transport`, and returns their payload size in bytes."""
         chunks = self.chunks
         size = self.unflushed_bytes
         self.chunks = []
         self.needs_flush = False
         self.unflushed_bytes = 0
         if transport is None or not chunks:
-            return
+            return 0
         if size > _WRITELINES_MIN_BYTES and size > len(chunks) * _WRITELINES_MIN_MEAN_CHUNK_BYTES:
             transport.writelines(chunks)
         else:
             transport.write(b"".join(chunks))
+        return size
 
     def write_headers(self, stream_id: int, block: bytes, flags: int) -> None:
         """Buffers a HEADERS frame with the encoded headers `block`. The block must fit in one
@@ -186,7 +212,9 @@ class OutboundFlow:
 
     def enqueue(self, stream: Stream, chunks: Iterable[bytes], size: int) -> None:
         """Queues `size` bytes of a stream's data, and sends as much as flow control allows."""
+        self.shared_bytes -= stream.send_queue.shared_bytes
         stream.send_queue.push(chunks, size)
+        self.shared_bytes += stream.send_queue.shared_bytes
         if (
             self._largest_stream is None
             or stream.send_queue.size > self._largest_stream.send_queue.size
@@ -205,7 +233,8 @@ class OutboundFlow:
             return
         remaining = queue.size if max_bytes is None else min(max_bytes, queue.size)
         self.pinned_bytes -= queue.pinned_bytes
-        while remaining > 0 and self.can_write:
+        self.shared_bytes -= queue.shared_bytes
+        while remaining > 0 and self._can_write_queued:
             size = min(remaining, self.max_frame_bytes, stream.send_window, self.window)
             if size <= 0:
                 break
@@ -216,6 +245,7 @@ class OutboundFlow:
             self.queued_bytes -= size
             remaining -= size
         self.pinned_bytes += queue.pinned_bytes
+        self.shared_bytes += queue.shared_bytes
         if stream.delivery_postponed and not stream.is_backpressured:
             stream.connection.schedule_delivery(stream)
         if queue.size and stream.send_window > 0:
@@ -229,7 +259,7 @@ class OutboundFlow:
         """Sends the queued data of streams that were waiting for the connection's flow-control
         window or for the transport, one frame per stream in round-robin order.
         """
-        while self.blocked_streams and self.window > 0 and self.can_write:
+        while self.blocked_streams and self.window > 0 and self._can_write_queued:
             stream = next(iter(self.blocked_streams))
             self.blocked_streams.move_to_end(stream)
             self.send_queued(stream, self.max_frame_bytes)
@@ -240,6 +270,7 @@ class OutboundFlow:
             self.write(size=0)  # the flush resumes the calls and streams that have waited for it
         self.queued_bytes -= stream.send_queue.size
         self.pinned_bytes -= stream.send_queue.pinned_bytes
+        self.shared_bytes -= stream.send_queue.shared_bytes
         stream.send_queue.clear()
         self.blocked_streams.pop(stream, None)
         if stream is self._largest_stream:

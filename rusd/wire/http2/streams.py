@@ -138,7 +138,8 @@ class Stream(OpenCall):
         """The stream's send window, in bytes. It can be negative after the client lowers
         SETTINGS_INITIAL_WINDOW_SIZE.
         """
-        self.send_queue = SendQueue()
+        # A unary response is built for one call, so only streaming calls can share their data.
+        self.send_queue = SendQueue(calls.memory.shared_chunks if route.batch is None else None)
         self.final_status: bytes | None = None
         """The HPACK-encoded gRPC trailers to send once the call has finished, or None until then. A
         finished plain HTTP response has no trailers, and uses b"".

@@ -5,6 +5,7 @@ from collections.abc import Hashable, Iterable
 from typing import Generic, TypeVar
 
 from rusd.wire.http2.frames import DEFAULT_WINDOW_BYTES, MAX_WINDOW_BYTES
+from rusd.wire.shared_chunks import MIN_SHARED_BYTES, SharedChunks, shared_part
 
 ByteChunk = bytes | memoryview
 T = TypeVar("T", bound=Hashable)
@@ -62,11 +63,22 @@ class SendQueue:
     frames without copying.
     """
 
-    __slots__ = ("_chunks", "may_start_mid_message", "pinned_bytes", "size")
+    __slots__ = (
+        "_chunks",
+        "_shared_chunks",
+        "may_start_mid_message",
+        "pinned_bytes",
+        "shared_bytes",
+        "size",
+    )
 
-    def __init__(self) -> None:
-        self._chunks: deque[ByteChunk] = deque()
+    def __init__(self, shared_chunks: SharedChunks | None = None) -> None:
+        """If `shared_chunks` is given, large chunks are recorded there while they are queued."""
+        self._chunks: deque[bytes] = deque()
+        self._shared_chunks = shared_chunks
         self.size = 0
+        self.shared_bytes = 0
+        """The total `shared_part` of the chunks that are recorded in `shared_chunks`."""
         self.pinned_bytes = 0
         """The sent part of the first chunk, which stays in memory until the rest is sent."""
         self.may_start_mid_message = False
@@ -76,7 +88,11 @@ class SendQueue:
 
     def push(self, chunks: Iterable[bytes], size: int) -> None:
         """Appends chunks that total `size` bytes."""
-        self._chunks.extend(chunks)
+        for chunk in chunks:
+            self._chunks.append(chunk)
+            if self._shared_chunks is not None and len(chunk) >= MIN_SHARED_BYTES:
+                self._shared_chunks.add(chunk)
+                self.shared_bytes += shared_part(chunk)
         self.size += size
 
     def pop(self, size: int) -> list[ByteChunk]:
@@ -85,20 +101,27 @@ class SendQueue:
         self.may_start_mid_message = self.size > 0
         taken: list[ByteChunk] = []
         while size > 0:
-            chunk = self._chunks.popleft()
-            if len(chunk) > size:
-                view = memoryview(chunk)
-                self._chunks.appendleft(view[size:])
-                chunk = view[:size]
-                self.pinned_bytes += size
-            else:
-                self.pinned_bytes = 0
-            taken.append(chunk)
-            size -= len(chunk)
+            chunk = self._chunks[0]
+            start = self.pinned_bytes
+            end = min(start + size, len(chunk))
+            taken.append(chunk if end - start == len(chunk) else memoryview(chunk)[start:end])
+            size -= end - start
+            self.pinned_bytes = end
+            if end == len(chunk):
+                self._drop_first()
         return taken
+
+    def _drop_first(self) -> None:
+        chunk = self._chunks.popleft()
+        self.pinned_bytes = 0
+        if self._shared_chunks is not None and len(chunk) >= MIN_SHARED_BYTES:
+            self._shared_chunks.remove(chunk)
+            self.shared_bytes -= shared_part(chunk)
 
     def clear(self) -> None:
         """Drops all queued data."""
+        while self.shared_bytes:
+            self._drop_first()
         self._chunks.clear()
         self.size = 0
         self.pinned_bytes = 0

@@ -28,9 +28,6 @@ class MemorySocket(FakeTransport):
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
         self.protocol = protocol
 
-    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        self.write_buffer_limits = high, low
-
     def can_write_eof(self) -> bool:
         return self.can_half_close
 

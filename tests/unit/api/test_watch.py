@@ -325,6 +325,23 @@ async def test_only_large_events_wait_while_memory_is_exhausted(tmp_path: Path) 
         assert not harness.service.memory.reserved_bytes
 
 
+@pytest.mark.parametrize("is_json", [False, True])
+async def test_event_waits_for_the_memory_of_its_encoding(tmp_path: Path, is_json: bool) -> None:
+    async with watch_service(tmp_path) as harness:
+        harness.client.head.is_json = is_json
+        memory = harness.service.memory
+        harness.create(key=b"k")
+        await harness.response()
+        memory.resize(4 << 20)  # too small for the event to use the headroom
+        hog = Reservation(memory, ("", "hog"))
+        hog.resize(memory.max_reservation_bytes - 1_200_000)
+        await harness.put(b"k", bytes(1_000_000))
+        await until(lambda: memory.waiting_count or harness.client.sent, "the event is handled")
+        assert memory.waiting_count == is_json
+        hog.release()
+        assert summarize(await harness.response()) == (0, [(Event.PUT, b"k", 2)])
+
+
 @pytest.mark.parametrize("is_granted", [False, True])
 @pytest.mark.parametrize("change", ["cancel", "close", "congest"])
 async def test_event_that_is_no_longer_due_keeps_no_memory(

@@ -76,6 +76,7 @@ class Consumer:
     buffered_bytes: int
     transferred_bytes: int = 0
     has_unread_responses: bool = False
+    shared_bytes: int = 0
 
     def abort(self) -> None:
         self.buffered_bytes = 0

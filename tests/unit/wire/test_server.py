@@ -98,7 +98,7 @@ def test_timeout_check_is_skipped_after_blocked_loop() -> None:
     """Data that clients sent while the event loop was blocked has not been read yet."""
 
     class Silent:
-        checks = buffered_bytes = 0
+        checks = buffered_bytes = shared_bytes = 0
 
         def check_timeouts(self, _now: float) -> None:
             self.checks += 1
@@ -331,7 +331,7 @@ async def test_server_closes_a_stalled_client_that_exhausts_the_memory() -> None
 
 @pytest.mark.parametrize(
     ("sent", "limits"),
-    [(GREETING, (256 * KIB, 128 * KIB)), (b"GET", (64 * KIB, 16 * KIB))],
+    [(GREETING, (16 * KIB, 4 * KIB)), (b"GET", (64 * KIB, 16 * KIB))],
     ids=["HTTP/2", "HTTP/1.1"],
 )
 @in_virtual_time

@@ -34,6 +34,9 @@ class FakeTransport(asyncio.Transport):
         self.extra_info: dict[str, object] = {"peername": ("192.0.2.1", 99)}
         self.unread = 0
         self.stalled = False
+        self.on_full: Callable[[], None] = lambda: None
+        """Called after each write that leaves more unread than the high-water mark."""
+        self.write_buffer_limits: tuple[int | None, int | None] = None, None
         self.closed = False
         self.reading = True
 
@@ -44,13 +47,16 @@ class FakeTransport(asyncio.Transport):
         self.written += data
         if self.stalled:
             self.unread += len(data)
+            if self.unread > (self.write_buffer_limits[0] or 0):
+                self.on_full()
 
     def get_write_buffer_size(self) -> int:
         """Returns the number of bytes that the client has not read."""
         return self.unread
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Does nothing: tests call `resume_writing` themselves."""
+        """Records the water marks. Tests call `resume_writing` themselves."""
+        self.write_buffer_limits = high, low
 
     def pause_reading(self) -> None:
         self.reading = False

@@ -9,10 +9,10 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message_factory import GetMessageClass
 
-from rusd.api.http.encode import JsonChunks, to_json, to_json_incrementally, to_json_line
+from rusd.api.http.encode import JsonChunks, conversion_bytes, to_json, to_json_line
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.fields import is_repeated
-from rusd.pb.kv_pb2 import KeyValue
+from rusd.pb.kv_pb2 import Event, KeyValue
 from rusd.pb.overview_pb2 import Report
 from rusd.runtime.steps import run_to_completion
 from tests.support.declared_rpcs import ROUTES
@@ -49,6 +49,22 @@ def test_json_chunks_are_small_and_add_up(message: Any) -> None:
     chunks = to_json_chunks(*arguments)
     assert b"".join(chunks) == to_json(*arguments)
     assert max(map(len, chunks)) < 512 << 10
+
+
+@pytest.mark.parametrize("has_prev_kv", [False, True])
+@pytest.mark.parametrize(("count", "value_bytes"), [(1, 1_000_000), (100, 2000), (5000, 1)])
+def test_conversion_estimate_is_close_to_the_real_size(
+    count: int, value_bytes: int, has_prev_kv: bool
+) -> None:
+    kv = KeyValue(
+        key=b"service/1", value=bytes(value_bytes), create_revision=9999, mod_revision=9999
+    )
+    response: Any = rpc.WatchResponse(
+        events=[Event(kv=kv, prev_kv=kv if has_prev_kv else None)] * count
+    )
+    message = response.SerializeToString()
+    real_bytes = len(message) + len(to_json(response.DESCRIPTOR, message))
+    assert real_bytes <= conversion_bytes(message) < 2 * real_bytes
 
 
 def random_value(field: Any, rng: random.Random, size_bytes: int) -> Any:
@@ -98,6 +114,5 @@ def test_json_chunks_and_lines_agree_with_json_format() -> None:
             parsed = GetMessageClass(kind).FromString(message)
             expected = MessageToDict(parsed, preserving_proto_field_name=True)
             assert json.loads(b"".join(to_json_chunks(kind, message))) == expected
-            assert json.loads(run_to_completion(to_json_incrementally(kind, message))) == expected
             line, rest = run_to_completion(to_json_line(kind, message)).split(b"\n")
             assert (json.loads(line), rest) == ({"result": expected}, b"")

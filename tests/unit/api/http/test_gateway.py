@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from rusd.api.http.gateway import JsonGateway, RequestBodyParser, respond_with_error
-from rusd.pb.kv_pb2 import KeyValue
+from rusd.pb.kv_pb2 import Event, KeyValue
 from rusd.pb.rpc_pb2 import PutRequest, PutResponse, RangeResponse, WatchResponse
 from rusd.wire.dispatcher import BatchDispatcher
 from rusd.wire.grpc import Code, Status
@@ -22,6 +22,7 @@ from rusd.wire.service import ServerStream, StreamMethod, UnaryCall, UnaryMethod
 from tests.support.declared_rpcs import ROUTES
 from tests.support.heap import allocated_bytes
 from tests.support.inprocess_member import until
+from tests.support.wire.http2.in_memory import run_pending
 
 TIMEOUT_S = 20.0
 
@@ -163,7 +164,7 @@ async def test_gateway_converts_large_json_on_a_thread() -> None:
     body = json.dumps({"value": "A" * 400_000})
     exchange = services.send_request("/v3/kv/put", body)
     assert exchange.response is None
-    assert len((await exchange.wait()).status_and_json[1]["prev_kv"]["value"]) == 400_000
+    assert len((await exchange.wait()).lines[0]["prev_kv"]["value"]) == 400_000
 
 
 async def test_client_disconnect_cancels_gateway_call() -> None:
@@ -254,6 +255,44 @@ async def test_large_responses_are_converted_in_order_and_let_other_work_run(
     assert len(failures) == 1
 
 
+@pytest.mark.parametrize("list_bytes", [100_000, 500_000])
+async def test_short_conversion_does_not_wait_for_other_clients_long_ones(
+    monkeypatch: pytest.MonkeyPatch, list_bytes: int
+) -> None:
+    monkeypatch.setattr("rusd.runtime.steps.STEP_DURATION_S", -1.0)  # each part is a step
+    harness = GatewayHarness()
+    watches = [harness.send_request("/v3/watch", "{}") for _ in range(3)]
+    listing = harness.send_request("/v3/kv/range", "{}")
+    listing.remote = "10.0.0.2:4711"
+    await until(lambda: len(harness.streams) == 3 and harness.pending_calls, "the calls start")
+    events = WatchResponse(events=[Event(kv=KeyValue(key=bytes(20)))] * 100_000)
+    for stream in harness.streams:
+        stream.send(events.SerializeToString())
+    await run_pending()
+    ((connection, tag, _, _),) = harness.pending_calls
+    kvs = [KeyValue(value=bytes(10_000))] * (list_bytes // 10_000)
+    connection.reply(tag, RangeResponse(kvs=kvs).SerializeToString())
+    await listing.wait()
+    assert not any(each.written for each in watches)
+    for each in watches:
+        assert each.listener is not None
+        each.listener.closed()
+
+
+async def test_stream_message_counts_with_its_json_until_it_is_written() -> None:
+    harness = GatewayHarness()
+    memory = harness.dispatcher.memory
+    exchange = harness.send_request("/v3/watch", "{}")
+    (stream,) = harness.streams
+    assert stream.head.is_json
+    message = WatchResponse(events=[Event(kv=KeyValue(value=bytes(400_000)))]).SerializeToString()
+    stream.send(message)
+    reserved_bytes = memory.reserved_bytes
+    await until(lambda: exchange.written, "the message is converted")
+    assert reserved_bytes >= len(message) + len(exchange.written)
+    assert memory.reserved_bytes == 0
+
+
 async def test_gateway_stream_applies_backpressure_to_service() -> None:
     services = GatewayHarness()
     exchange = services.send_request("/v3/watch", "{}")
@@ -287,8 +326,9 @@ async def test_stream_disconnect_is_reported_once() -> None:
     stream.send(b"")
     stream.finish()
     assert services.events.count("closed") == 1
-    await until(lambda: exchange.written, "the running conversion ends")
-    assert (len(exchange.lines), services.dispatcher.memory.reserved_bytes) == (1, 0)
+    assert services.dispatcher.memory.reserved_bytes == 0
+    await run_pending()
+    assert not exchange.written, "the conversion is cancelled"
 
 
 async def test_gateway_calls_pass_through_interceptor() -> None:

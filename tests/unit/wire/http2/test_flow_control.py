@@ -129,11 +129,13 @@ async def test_large_response_to_a_slow_reader_does_not_pause_another_stream() -
     assert (stream.congested, client.events()) == (False, ["open"])
     stream.send(bytes(MIB))
     assert stream.congested
-    for events in ([], ["writable"]):  # each stream gets half of a flush
+    events: list[object] = []
+    while not events:  # each stream gets half of each write
         client.connection.resume_writing()
         client.connection.pause_writing()
         assert "HEADERS 3 OK end" not in await client.read()
-        assert client.events() == events
+        events += client.events()
+    assert events == ["writable"]
 
 
 @in_virtual_time
