@@ -33,6 +33,13 @@ KEY_TABLES: Final = (LATEST_TABLE, EVENTS_TABLE, HISTORY_TABLE)
 """The tables that hold keys and their history. Only this package interprets their rows."""
 WRITE_STALL_POLL_INTERVAL_S: Final = 0.005
 """How long a writer waits after `Backend.is_write_stalled`. RocksDB reports no end of a stall."""
+_READAHEAD_BYTES: Final = 64 << 10
+"""How much a bulk read fetches beyond the block that it needs. One system call for each block of
+8 KiB costs HashKV a sixth more CPU time.
+
+The event loop waits for the whole read, so this stays below the 128 KiB that Linux itself reads
+ahead by default.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -245,8 +252,17 @@ class Cursor:
     or without `start`, reads nothing before `seek`. Its methods raise `BackendError`.
     """
 
-    def __init__(self, table: Rdict, start: bytes | None, end: bytes | None) -> None:
+    def __init__(
+        self, table: Rdict, start: bytes | None, end: bytes | None, *, is_bulk_read: bool = False
+    ) -> None:
+        """Set `is_bulk_read` for one forward pass over a whole table. The cursor then reads ahead,
+        and does not evict the blocks of hot keys from the block cache.
+        """
         self._options = _bounded_options(end)  # rocksdict's iterator points into them
+        if is_bulk_read:
+            options: Any = self._options  # the stubs lack the argument of `fill_cache`
+            options.fill_cache(False)  # noqa: FBT003
+            options.set_readahead_size(_READAHEAD_BYTES)
         self._cursor = _open_cursor(table, self._options)
         if start is not None:
             self._cursor.seek(start)
@@ -270,6 +286,14 @@ class Cursor:
         value: bytes | None = self._value()
         return value
 
+    def values(self) -> Iterator[bytes]:
+        """Yields the values from the current row on, without the cost of reading their keys."""
+        while (value := self.value_or_none()) is not None:
+            yield value
+            self.next()
+        # Safety: a read error looks like the end of the rows.
+        _raise_if_cursor_failed(self._cursor)
+
     def next(self) -> None:
         self._next()
 
@@ -292,9 +316,9 @@ class Cursor:
 
     def require(self, key: bytes) -> bytes:
         """Returns the value of a row that must exist, and moves past it. That is fastest if it is
-        the current row.
+        the current row or the next.
         """
-        if self.key() != key:
+        if self.advance(key) != key:
             self.seek(key)
             if self.key() != key:
                 raise CorruptBackendError(f"a table lacks the row {key.hex()}")

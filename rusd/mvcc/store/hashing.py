@@ -7,8 +7,7 @@ compacted revision.
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
-from operator import itemgetter, mul
+from collections.abc import Iterator
 from typing import Final, NamedTuple
 from zlib import crc32
 
@@ -30,8 +29,6 @@ _ROW_COST_BYTES: Final = 500
 takes to read the row.
 """
 _ROWS_PER_CHECK = 256
-_GET_EVENT_ROW: Final = itemgetter(slice(REVISION_BYTES))
-_GET_INLINE_KV: Final = itemgetter(slice(KEY_META_BYTES, None))
 
 
 class HashResult(NamedTuple):
@@ -51,7 +48,7 @@ def hash_keys(keyspace: Keyspace, revision: int) -> Steps[HashResult]:
     revision, compacted = _resolve_revision(keyspace, revision)
     backend = keyspace.backend
     # These see the backend as of now, regardless of later writes and physical compaction.
-    events = Cursor(backend.events, REVISION_STRUCT.pack(revision + 1, 0), None)
+    events = Cursor(backend.events, None, None, is_bulk_read=True)
     if revision == keyspace.revision:
         key_count = None if keyspace.has_unwritten_changes else keyspace.key_count
         batches = batched(scan_values(backend.latest, b"", None, key_count), _ROWS_PER_CHECK)
@@ -64,18 +61,17 @@ def hash_keys(keyspace: Keyspace, revision: int) -> Steps[HashResult]:
     # 1. Hash the small values that have not changed, and note the events that have the others.
     wanted = _EventRows()
     for values in batches:
-        small = [value for value in values if len(value) > KEY_META_BYTES]
-        total += _hash_of(map(_GET_EVENT_ROW, small), map(_GET_INLINE_KV, small))
-        if len(small) < len(values):
-            for value in values:
-                if len(value) <= KEY_META_BYTES:
-                    wanted.add(value)
+        for value in values:
+            if len(value) > KEY_META_BYTES:
+                total += _hash_of(value[:REVISION_BYTES], value[KEY_META_BYTES:])
+            else:
+                wanted.add(value)
         if time_slice.is_over():
             yield from time_slice.pause()
 
     # 2. Read those in file order, which costs a third of reading them in key order.
     for row in wanted.in_order():
-        total += _hash_of([row], [memoryview(events.require(row))[REVISION_BYTES:]])
+        total += _hash_of(row, events.require(row)[REVISION_BYTES:])
         if time_slice.is_over():
             yield from time_slice.pause()
     return HashResult(crc32(total.to_bytes(16, "big")), revision, compacted)
@@ -92,15 +88,14 @@ def _row_batches(versions: Iterator[tuple[bytes, bytes | None]]) -> Iterator[lis
     yield batch
 
 
-def _hash_of(rows: Iterable[bytes], encoded_kvs: Iterable[bytes | memoryview]) -> int:
-    """Returns a sum, which does not depend on the order of the keys.
+def _hash_of(packed_revision: bytes, encoded_kv: bytes) -> int:
+    """Returns one key's term of the hash's sum, which does not depend on the order of the keys.
 
     The CRCs are squared because the same difference in two values changes both CRCs by the same
     bits, and in a plain sum these changes may cancel out.
     """
-    checksums = list(map(crc32, encoded_kvs, map(crc32, rows)))
-    total: int = sum(map(mul, checksums, checksums))
-    return total
+    checksum = crc32(encoded_kv, crc32(packed_revision))
+    return checksum * checksum
 
 
 class _EventRows:

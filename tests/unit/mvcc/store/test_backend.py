@@ -101,6 +101,11 @@ def count_by_cursor(table: Rdict) -> int:
     return sum(cursor.advance(key) is not None for key in KEYS)
 
 
+def count_by_bulk_read(table: Rdict) -> int:
+    cursor = Cursor(table, None, None, is_bulk_read=True)
+    return len([cursor.require(key) for key in KEYS[::2]]) * 2
+
+
 KEYS = [b"%08d" % number for number in range(ROW_COUNT)]
 READS: dict[str, Callable[[Rdict], int]] = {
     "scan": count_by_scan,
@@ -108,6 +113,8 @@ READS: dict[str, Callable[[Rdict], int]] = {
     "uncounted values": lambda table: len(list(scan_values(table, b"", None, None))),
     "reverse": lambda table: len(list(backend.scan_reverse(table, b"", b"9"))),
     "cursor": count_by_cursor,
+    "bulk read": count_by_bulk_read,
+    "bulk values": lambda table: len(list(Cursor(table, b"", None, is_bulk_read=True).values())),
     "get": count_by_get,
     "get many": lambda table: sum(map(bool, backend.get_many(table, KEYS))),
     "snapshot": lambda table: sum(

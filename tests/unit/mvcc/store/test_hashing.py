@@ -37,6 +37,28 @@ def test_hashes_of_a_random_history_match_their_definitions(store: ModelledStore
                 next(take(store.keyspace, requested))
 
 
+@pytest.mark.parametrize("seed", range(3))
+def test_key_hash_of_files_with_compacted_gaps_matches_its_definition(
+    store: ModelledStore, seed: int
+) -> None:
+    rng = Random(seed)
+    for _ in range(3):
+        store.change_randomly(rng, numbered(b"k", 60), times=10)
+        store.harness.engine.flush()
+        compacted = store.model.revision - rng.randrange(5)
+        store.compact(compacted)
+        store.harness.compact_physically()
+        for revision in range(compacted, store.model.revision + 1):
+            assert store.harness.hash_keys(revision) == expected_key_hash(store, revision)
+
+
+def test_key_hash_reports_a_lost_event_instead_of_hashing_the_next(store: ModelledStore) -> None:
+    store.put(b"a", b"b", b"c", size=LARGE)
+    store.backend.events.delete(packed(2, 1))
+    with pytest.raises(CorruptBackendError, match="lacks the row"):
+        store.harness.hash_keys()
+
+
 def test_key_hash_ignores_unwritten_keys_and_reports_lost_ones(store: ModelledStore) -> None:
     store.put(b"a", b"b")
     store.keyspace.put(b"c", b"", 0)
