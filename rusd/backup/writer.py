@@ -12,9 +12,9 @@ from rusd.auth.store import AUTH_ENABLED_ROW, AUTH_REVISION_ROW, ROLE_PREFIX, US
 from rusd.backup import schema
 from rusd.backup.bbolt import BucketItems, Buckets, measure, write
 from rusd.mvcc.store.backend import Backend, get, scan_prefix
-from rusd.mvcc.store.consistency import verify_backend
+from rusd.mvcc.store.consistency import scan_and_verify
 from rusd.mvcc.store.encoding import U64
-from rusd.mvcc.store.events import read_key_bucket
+from rusd.mvcc.store.events import read_key_bucket, to_bucket_items
 from rusd.mvcc.store.metadata import StoreMetadata, read_store_metadata
 from rusd.mvcc.store.prefix_quotas import QUOTA_ROW_PREFIX
 from rusd.pb.lease_pb2 import Lease
@@ -41,15 +41,18 @@ def export(checkpoint: Path, target: BinaryIO, on_size: Callable[[int], object])
         membership = Membership.load(tables.state)
         if membership is None:
             raise ExportError("the checkpoint has no cluster membership")
-        verify_backend(tables, sum(1 for _ in scan_prefix(tables.state, ROW_PREFIX)))
-        layout = measure(_buckets(tables, membership))
+        lease_count = sum(1 for _ in scan_prefix(tables.state, ROW_PREFIX))
+        # `measure` reads these items to their end, so corruption is found before the first byte.
+        verified_items = to_bucket_items(scan_and_verify(tables, lease_count))
+        layout = measure(_buckets(tables, membership, verified_items))
         on_size(layout.size)
-        write(target, _buckets(tables, membership), layout)
+        items = read_key_bucket(tables, read_store_metadata(tables.state).revision)
+        write(target, _buckets(tables, membership, items), layout)
 
 
-def _buckets(tables: Backend, membership: Membership) -> Buckets:
+def _buckets(tables: Backend, membership: Membership, key_items: BucketItems) -> Buckets:
     metadata = read_store_metadata(tables.state)
-    yield schema.KEY, read_key_bucket(tables, metadata.revision)
+    yield schema.KEY, key_items
     yield schema.META, _meta_bucket(metadata, membership)
     yield schema.LEASE, _lease_bucket(tables.state)
     yield schema.ALARM, _alarm_bucket(tables.state)

@@ -6,7 +6,7 @@ functions block, and raise `BackendError`.
 
 from collections.abc import Iterator
 
-from rusd.mvcc.store.backend import Backend, get, scan
+from rusd.mvcc.store.backend import Backend, Cursor, get, scan
 from rusd.mvcc.store.encoding import (
     DELETE_EVENT_TAG,
     NO_REVISION,
@@ -16,7 +16,7 @@ from rusd.mvcc.store.encoding import (
     u64_at,
 )
 from rusd.mvcc.store.errors import CorruptBackendError
-from rusd.mvcc.store.metadata import TOTALS_ROW, TOTALS_STRUCT, read_store_metadata
+from rusd.mvcc.store.metadata import TOTALS_ROW, TOTALS_STRUCT, StoreMetadata, read_store_metadata
 from rusd.mvcc.store.rows import size_in_meta
 from rusd.mvcc.store.tombstone_blocks import scan_events
 
@@ -24,13 +24,26 @@ Totals = tuple[int, int, int]
 """The number of live keys, their bytes with values, and the number of leases."""
 
 
-def verify_backend(backend: Backend, lease_count: int) -> None:
-    """Raises `CorruptBackendError` unless the events result in the live keys, and those and the
-    leases match the totals.
+def scan_and_verify(backend: Backend, lease_count: int) -> Iterator[tuple[bytes, bytes]]:
+    """Yields the rows of the committed events, and verifies an idle backend along the way.
+
+    Raises `CorruptBackendError` unless the events result in the live keys, and those and the leases
+    match the totals. A lost event is reported only after the last row, so the caller must not trust
+    any row before the iteration has ended.
     """
-    if mismatch := totals_mismatch(backend, count_totals(backend, lease_count)):
+    # This does the work of `count_totals` and `are_events_linked` with one scan of each table.
+    key_count = live_bytes = balance = 0
+    for meta in Cursor(backend.latest, b"", None, is_bulk_read=True).values():
+        key_count += 1
+        live_bytes += size_in_meta(meta)
+        balance ^= hash(meta[:REVISION_BYTES])
+    if mismatch := totals_mismatch(backend, (key_count, live_bytes, lease_count)):
         raise CorruptBackendError(f"the database is corrupt: {mismatch}")
-    if not are_events_linked(backend) and next(mismatched_keys(backend), None) is not None:
+    metadata = read_store_metadata(backend.state)
+    for event in _scan_committed_events(backend):
+        balance ^= _hash_links(backend, metadata, event[0], event[1])
+        yield event
+    if balance and next(mismatched_keys(backend), None) is not None:
         raise CorruptBackendError(
             "the database is corrupt: its keys differ from their history. Use another member, and "
             "see docs/operations/corruption.md"
@@ -65,18 +78,28 @@ def are_events_linked(backend: Backend) -> bool:
     metadata = read_store_metadata(backend.state)
     balance = 0
     for position, row in _scan_committed_events(backend):
-        if row[REVISION_BYTES] != DELETE_EVENT_TAG:
-            balance ^= hash(position)
-        replaced = row[:REVISION_BYTES]
-        if replaced != NO_REVISION:
-            revision = u64_at(position, 0)
-            if revision > metadata.compacted_revision or (
-                revision > metadata.physically_compacted_revision and get(backend.events, replaced)
-            ):
-                balance ^= hash(replaced)
+        balance ^= _hash_links(backend, metadata, position, row)
     for _, meta in scan(backend.latest, b"", None):
         balance ^= hash(meta[:REVISION_BYTES])
     return not balance
+
+
+def _hash_links(backend: Backend, metadata: StoreMetadata, position: bytes, row: bytes) -> int:
+    """Returns the XOR of the hashes of two packed revisions: the event's own if the event is a put,
+    and that of the put that the event replaced, unless compaction has deleted that put.
+
+    A stored put is either live or replaced by one event, so in an intact backend each hash occurs
+    twice and cancels out.
+    """
+    links = 0 if row[REVISION_BYTES] == DELETE_EVENT_TAG else hash(position)
+    if not row.startswith(NO_REVISION):
+        replaced = row[:REVISION_BYTES]
+        revision = u64_at(position, 0)
+        if revision > metadata.compacted_revision or (
+            revision > metadata.physically_compacted_revision and get(backend.events, replaced)
+        ):
+            links ^= hash(replaced)
+    return links
 
 
 def mismatched_keys(backend: Backend) -> Iterator[tuple[bytes, bytes, bytes]]:

@@ -47,10 +47,11 @@ def read_records(backend: Backend, first: int, last: int) -> Iterator[Record]:
 
 def read_key_bucket(backend: Backend, last: int) -> Iterator[tuple[bytes, bytes]]:
     """Like `read_records` from the first revision, but yields the items of etcd's `key` bucket."""
-    return _to_bucket_items(scan(backend.events, b"", REVISION_STRUCT.pack(last + 1, 0)))
+    return to_bucket_items(scan(backend.events, b"", REVISION_STRUCT.pack(last + 1, 0)))
 
 
-def _to_bucket_items(rows: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
+def to_bucket_items(rows: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
+    """Converts rows of the events table to the items of etcd's `key` bucket."""
     # A backup reads every row twice, and each further layer of iterators costs a row 0.05 us.
     for revision, value in rows:
         if value[REVISION_BYTES] == _PUT_EVENT_TAG:
@@ -62,7 +63,7 @@ def _to_bucket_items(rows: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[byte
 
 def record_key(packed_revision: bytes, *, is_tombstone: bool) -> bytes:
     """Returns the key of a record in etcd's `key` bucket."""
-    key = packed_revision[:8] + b"_\0\0\0\0" + packed_revision[8:]
+    key = b"%b_\0\0\0\0%b" % (packed_revision[:8], packed_revision[8:])
     return key + b"t" if is_tombstone else key
 
 

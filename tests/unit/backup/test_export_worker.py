@@ -73,6 +73,7 @@ async def test_export_fails_while_a_row_that_decides_a_key_or_lease_is_lost(tmp_
             table.delete(name)
             with pytest.raises(CorruptBackendError, match="the database is corrupt"):
                 export_snapshot(member, tmp_path / lost)
+            assert (tmp_path / lost).read_bytes() == b"", "it must fail before the first byte"
             table.put(name, row)
         tables.events.delete(REVISION_STRUCT.pack(2, 0))  # only an old version
         export_snapshot(member, tmp_path / "backup")

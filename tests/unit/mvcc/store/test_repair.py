@@ -9,7 +9,7 @@ from typing import NamedTuple
 import pytest
 
 from rusd.mvcc.store.backend import EVENTS_TABLE, HISTORY_TABLE, LATEST_TABLE, Backend, scan
-from rusd.mvcc.store.consistency import verify_backend
+from rusd.mvcc.store.consistency import scan_and_verify
 from rusd.mvcc.store.events import read_events
 from rusd.mvcc.store.metadata import COMPACTED_ROW, REVISION_ROW, TOTALS_ROW
 from rusd.mvcc.store.read_view import decode_kv
@@ -147,7 +147,7 @@ def at(row: bytes) -> Gap:
 
 def check_repaired(store: ModelledStore, keys: str, *, has_history: bool) -> None:
     """Checks that the keyspace is consistent, and has the current values of exactly `keys`."""
-    verify_backend(store.backend, 0)
+    list(scan_and_verify(store.backend, 0))
     keyspace = store.reloaded()
     kvs = [encoded(store.model.live[key.encode()]) for key in keys]
     assert list(map(keyspace.get, keyspace.live_keys(b"", None))) == kvs
