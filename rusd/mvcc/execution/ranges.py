@@ -179,6 +179,8 @@ def _select_kvs(
         selected = yield from _send_chunks(encoded_kvs, count, buffer.send, time_slice, keyspace)
     elif not keys_only:
         selected = view.from_cache(count, min(buffer.max_bytes, _MAX_JOINED_BYTES))
+    elif count == view.count:
+        selected = yield from _collect_kvs(view.all_keys_only_kvs(), count, buffer, time_slice)
     if selected is None:
         selected = yield from _collect_kvs(_scan(request, view), count, buffer, time_slice)
         if not keys_only and buffer.spool is None:

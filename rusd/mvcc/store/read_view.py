@@ -35,6 +35,10 @@ _MAX_IN_MEMORY_RANGE_KEYS = 20_000
 """Ranges up to this size may be copied from memory in a single step, which takes 2 ms. It is not
 Final, so that tests can lower it even in a compiled module.
 """
+_MAX_COPIED_KEYS = 250_000
+"""The most keys that are copied without their metadata in a single step, which takes 1.5 ms.
+It is not Final for the same reason.
+"""
 _MAX_BATCH_ROWS: Final = 256
 _KEY_TAG: Final = 0x0A
 _VALUE_TAG: Final = 0x2A
@@ -85,6 +89,10 @@ class ReadView(ABC):
     def keys_only_kvs(self) -> Iterator[bytes | None]:
         """Like `encoded_kvs`, with the values omitted."""
         return _keys_only_kvs(self.row_batches())
+
+    def all_keys_only_kvs(self) -> Iterator[bytes | None]:
+        """Like `keys_only_kvs`, for a reader that reserves memory for the whole range."""
+        return self.keys_only_kvs()
 
     def from_cache(self, count: int, max_bytes: int) -> list[bytes] | None:  # noqa: ARG002
         """Returns the first `count` encoded KeyValues if the cache can serve them without
@@ -181,6 +189,16 @@ class CurrentView(ReadView):
             keyspace_state, cached, iter(missing), iter(keyspace_state.index.metas(missing))
         )
 
+    def all_keys_only_kvs(self) -> Iterator[bytes | None]:
+        state = self.keyspace_state
+        # With unwritten changes, the latest table could not stand in for the index later.
+        if state.pending.changed_keys or not (
+            _MAX_IN_MEMORY_RANGE_KEYS < self.count <= _MAX_COPIED_KEYS
+        ):
+            return self.keys_only_kvs()
+        latest = Cursor(state.backend.latest, None, self._live_bounds()[1])
+        return _keys_only_from_index(state, self._keys(), self._revision, latest)
+
 
 _EXTRACT_KV: Final = itemgetter(slice(KEY_META_BYTES, None))
 """Strips the metadata prefix from a row value of the `latest` table, which leaves the encoded
@@ -224,6 +242,21 @@ def _keys_only_kvs(batches: Iterator[list[Row]]) -> Iterator[bytes]:
     for rows in batches:
         for key, row in rows:
             yield keys_only_kv(key, row)
+
+
+def _keys_only_from_index(
+    state: KeyspaceState, keys: list[bytes], revision: int, latest: Cursor
+) -> Iterator[bytes]:
+    """Yields the KeyValues that `keys` had at `revision`, without their values.
+
+    The metadata comes from the index, because a scan would read the small values too. Keys that
+    have changed since `revision` are read from `latest`, which must see the table as of then.
+    """
+    for key in keys:
+        meta = state.index.get(key)
+        if meta is None or u64_at(meta, MOD_REVISION_OFFSET) > revision:
+            meta = latest.require(key)
+        yield keys_only_kv(key, meta)
 
 
 def batches_of(rows: Iterator[Row]) -> Iterator[list[Row]]:

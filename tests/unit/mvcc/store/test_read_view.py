@@ -2,9 +2,11 @@
 
 from collections.abc import Iterator
 from itertools import chain, product
+from random import Random
 
 import pytest
 
+from rusd.mvcc.execution.ranges import read_range
 from rusd.mvcc.store import read_view
 from rusd.mvcc.store.errors import CorruptBackendError
 from rusd.mvcc.store.read_view import (
@@ -16,7 +18,9 @@ from rusd.mvcc.store.read_view import (
     pin_views,
     without_value,
 )
-from tests.support.mvcc.modelled_store import LARGE, ModelledStore
+from rusd.pb.rpc_pb2 import RangeRequest, RangeResponse
+from rusd.runtime.steps import run_to_completion
+from tests.support.mvcc.modelled_store import LARGE, ModelledStore, numbered
 
 RANGES: list[tuple[bytes, bytes | None]] = [
     (b"", None),
@@ -66,6 +70,51 @@ def test_views_are_isolated_from_later_writes_and_compactions(
         store.harness.compact_physically()
         for read, expected in reads:
             assert list(read) == expected
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_keys_only_list_from_the_index_matches_the_scan_during_random_changes(
+    store: ModelledStore, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    monkeypatch.setattr(read_view, "_MAX_IN_MEMORY_RANGE_KEYS", 0)
+    rng = Random(seed)
+    keys = numbered(b"k", 30)
+    for _ in range(6):
+        store.change_randomly(rng, keys, times=5)
+        start = rng.choice(keys[:10])
+        end = rng.choice([*keys[20:], None])
+        view = CurrentView(store.keyspace, start, end)
+        from_index = view.all_keys_only_kvs()
+        scanned = view.keys_only_kvs()
+        for expected in map(without_value, store.kvs(start, end)):
+            with store.batch():
+                store.change_randomly(rng, keys, times=rng.randrange(2))
+                assert next(from_index) == next(scanned) == expected
+        assert [*from_index, *scanned] == []
+
+
+@pytest.mark.parametrize(("max_copied_keys", "listed"), [(3, [b"a", b"b", b"c"]), (2, [b"a"])])
+def test_keys_only_list_reads_the_table_only_if_it_has_too_many_keys_to_copy(
+    store: ModelledStore, monkeypatch: pytest.MonkeyPatch, max_copied_keys: int, listed: list[bytes]
+) -> None:
+    monkeypatch.setattr(read_view, "_MAX_IN_MEMORY_RANGE_KEYS", 0)
+    monkeypatch.setattr(read_view, "_MAX_COPIED_KEYS", max_copied_keys)
+    store.put(b"a", b"b", b"c")
+    store.backend.latest.delete_range(b"b", b"d")  # shows where the keys come from
+    request = RangeRequest(key=b"a", range_end=b"z", keys_only=True)
+    response = RangeResponse.FromString(run_to_completion(read_range(store.keyspace, request)))
+    assert [kv.key for kv in response.kvs] == listed
+
+
+def test_keys_only_list_during_a_txn_returns_the_written_keys(
+    store: ModelledStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(read_view, "_MAX_IN_MEMORY_RANGE_KEYS", 0)
+    store.put(b"a", b"b")
+    store.keyspace.delete(b"a")
+    store.keyspace.put(b"c", b"", 0)
+    listed = CurrentView(store.keyspace, b"", None).all_keys_only_kvs()
+    assert list(listed) == list(map(without_value, store.kvs()))
 
 
 def test_scan_during_a_txn_returns_the_written_keys(store: ModelledStore) -> None:
