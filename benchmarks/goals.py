@@ -403,7 +403,10 @@ DEFICIT_CAUSES: Final = {
     },
     "everyday-compaction-1000-max": "Unknown. Three members compact at once on two cores.",
     "ctl-put": "Each command starts Python and imports grpcio. etcdctl works with rusd too.",
-    "objects-hash": "RocksDB verifies, decompresses and copies each value, which etcd does not.",
+    "objects-hash": (
+        "rusd finds the live values, copies each out of RocksDB with several calls from Python, "
+        "and computes its CRC-32 in software. etcd hashes its mapped file in place."
+    ),
     "start-empty": "For 1.0 s, a new member waits in case an existing cluster contacts it.",
     "memory-idle": _INTERPRETER,
     "memory-20k": _INTERPRETER,
@@ -414,10 +417,16 @@ DEFICIT_CAUSES: Final = {
     "resume-cpu": "Each watcher takes a step for each batch of past events.",
     "resume-wait": "New connections share the event loop with the catch-up.",
     "10m-disk": "A value below 1 KiB is stored twice, to save a lookup.",
-    "10m-snapshot": "etcd sends its file as it is. rusd reads its events twice to convert them.",
+    "10m-snapshot": (
+        "etcd sends its file as it is. rusd scans its keys and its events to verify them and to "
+        "size the file, and then scans the events again to convert them."
+    ),
     "p99-quiet": "Unknown. The two were level in an earlier run.",
     "worst-quiet": "Unknown. rusd has led in other runs.",
-    "restart-all": "Each member starts Python and imports its modules.",
+    "restart-all": (
+        "Each member starts Python and imports its modules, and here all three do so at once on "
+        "two slow cores. With a million keys, one rusd member restarts faster than etcd."
+    ),
     "worst-compact": "Unknown. In 16 rounds, rusd's maximum ranged from 24 to 381 ms.",
 }
 """Why etcd is ahead, by row."""
