@@ -45,7 +45,8 @@ def download(
     """
     with _open_stream(path) if is_stream(path) else atomic_output_file(path) as file:
         size = 0
-        # The last 32 bytes are the digest of all that came before them.
+        # The stream ends with the SHA-256 of everything before that checksum. Any message may be
+        # the last, so the newest 32 bytes wait in `tail` instead of being hashed.
         digest = sha256()
         tail = b""
         advance = None
@@ -67,14 +68,16 @@ def download(
 def atomic_output_file(path: Path) -> Iterator[BinaryIO]:
     """Yields a temporary file with mode 0600, which is synced and renamed to `path` on success."""
     temporary = path.with_name(path.name + ".part")
-    temporary.unlink(missing_ok=True)  # a leftover file could be readable by other users
+    # Do not reuse a leftover temporary file: its mode could let other users read the snapshot.
+    temporary.unlink(missing_ok=True)
     try:
         with open(temporary, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
             yield file
             file.flush()
             syscalls.sync(file.fileno())
         temporary.rename(path)
-        with suppress(PermissionError):  # a directory may be writable without being readable
+        # A directory may be writable but not readable, and then cannot be opened for an fsync.
+        with suppress(PermissionError):
             sync_directory(path.parent)
     except BaseException:
         temporary.unlink(missing_ok=True)

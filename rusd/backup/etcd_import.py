@@ -54,9 +54,11 @@ def _refuse_earlier_data(data: Path, wal: str) -> None:
     """Raises OSError if a conversion would overwrite a database or a WAL that rusd has used."""
     member = data / "member"
     renamed_snap = member / _RENAMED_SNAP_DIR
-    # An operator may have emptied `snap.etcd` too. But a conversion writes no log entry.
+    # An empty `snap.etcd` marks an interrupted conversion, but an operator may also have emptied
+    # that directory after a finished one. A conversion writes no log entry, so an entry in rusd's
+    # WAL proves that a member has run on the data.
     frames = read_intact_frames(last_wal_directory(data, wal))
-    # Safety: only the remains of an interrupted import may be overwritten.
+    # Safety: only the remains of an interrupted conversion may be overwritten.
     is_interrupted = exists(renamed_snap) and not any(entries for entries, _ in frames)
     if any(list_directory(renamed_snap)) or (has_rusd_data(data) and not is_interrupted):
         raise OSError(
@@ -78,21 +80,27 @@ def _convert_locked(data: Path, wal: Path, log: Logger) -> None:
     renamed_snap = snap.with_name(_RENAMED_SNAP_DIR)
     with db.open("rb") as file:
         try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)  # as etcd does
+            # A running etcd holds this lock on its database file.
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             raise NonEmptyWalError("it is running") from None
         identity, last_index = read_initial_wal(wal)
         with BackupReader(db) as backup:
             if backup.database.meta_page_error is not None:
-                raise backup.database.meta_page_error  # the other page may lack the revision bump
+                # The intact meta page may be the older of the two, and so describe the database
+                # before etcdutl applied --bump-revision.
+                raise backup.database.meta_page_error
             applied = backup.meta().get(schema.CONSISTENT_INDEX, b"")
             if int.from_bytes(applied, "big") > last_index:
                 raise NonEmptyWalError("member/snap/db has writes that its WAL lacks")
             log.info("converting an etcd data directory", path=str(data), size=backup.size)
             make_directory(renamed_snap)
             for path in (*list_directory(wal, "*.log"), *list_directory(wal, IDENTITY_FILE)):
-                path.unlink()  # left by a conversion that crashed or was undone
-                sync_directory(wal)  # before the WAL's ID changes
+                # An earlier conversion, which crashed or was undone, has left this file of rusd.
+                path.unlink()
+                # The new WAL gets another ID. If a crash brought an old segment back, the member
+                # would find two IDs and refuse to start.
+                sync_directory(wal)
             clear_divergence(data)
             clear_corruption_mark(data)
             metadata = populate_member_dir(

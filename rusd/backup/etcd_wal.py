@@ -55,7 +55,8 @@ def read_initial_wal(wal_dir: Path) -> InitialWalState:
     """Returns the member identity and the last log index from the etcd WAL in `wal_dir`, which must
     be unchanged since `etcdutl snapshot restore`. Raises NonEmptyWalError and OSError.
     """
-    # At startup, etcd immediately preallocates its next WAL file as a `.tmp` file.
+    # At startup, etcd immediately preallocates its next WAL file as a `.tmp` file. Such a file
+    # therefore shows that etcd has run on the directory.
     if [path.name for path in list_directory(wal_dir) if path.suffix in (".wal", ".tmp")] != [
         _FIRST_WAL_FILE
     ]:

@@ -1,4 +1,4 @@
-"""Saves a database that no member uses as a snapshot file."""
+"""Exports an idle database, such as the result of a salvage, to a snapshot file."""
 
 import hashlib
 from pathlib import Path
@@ -9,15 +9,18 @@ from rusd.backup.writer import export
 
 
 def check_file_target(target: Path) -> None:
-    """Raises OSError for `-`, a directory, a pipe or a device: `export_to_file` renames a file to
-    its target.
+    """Raises OSError if `target` is `-`, a directory, a pipe or a device. `export_to_file` cannot
+    write to those, because it renames a temporary file to `target`.
     """
     if is_stream(target):
         raise OSError(f'"{target}" is not a regular file: name the snapshot file to create')
 
 
 def export_to_file(database: Path, target: Path, progress: ProgressBarFactory) -> None:
-    """Like `export`, but adds the SHA-256. `target` appears when it is complete and durable."""
+    """Writes `database` to the snapshot file `target`, followed by the file's SHA-256.
+
+    `target` appears only when it is complete and durable. Raises the errors of `export`.
+    """
     with atomic_output_file(target) as file:
         export(database, file, int)
         file.flush()

@@ -1,6 +1,7 @@
-"""The worker process that exports large snapshots, which would hold the member's GIL for minutes.
+"""The worker process that exports large snapshots.
 
-It writes the snapshot's size to stdout, followed by the snapshot.
+Inside the member, the conversion would compete with the event loop for the GIL for minutes. The
+worker writes the snapshot's size to stdout, followed by the snapshot.
 """
 
 import sys

@@ -1,4 +1,4 @@
-"""Runs functions in forked child processes. It is meant for short-lived commands."""
+"""Runs functions in forked child processes, for short-lived commands such as a restore."""
 
 import gc
 import multiprocessing
@@ -62,7 +62,7 @@ class ProcessPool:
 
 
 def _run_in_child(work: Callable[[], None], result_pipe: Connection) -> None:
-    # Ctrl-C also reaches the parent, which then kills this process.
+    # Ignore Ctrl-C here: the signal also reaches the parent, which then kills this process.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     # Garbage collection would write to all pages shared with the parent, forcing copies.
     gc.disable()

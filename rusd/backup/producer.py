@@ -94,7 +94,8 @@ class OpenBackup:
         with self._lock:
             if self._worker is not None:
                 self._worker.close()
-                self._worker.failure.result()  # it uses the checkpoint until it has exited
+                # Wait for the worker to exit before deleting the checkpoint that the worker reads.
+                self._worker.failure.result()
             self._file.close()
             self._cleanup.close()
 
@@ -111,7 +112,9 @@ class OpenBackup:
     def _start_worker(self, checkpoint: Path) -> None:
         @self._cleanup.callback
         def release_files() -> None:
-            with suppress(OSError):  # what remains is deleted with the directory
+            # Deleting the SST files in steps avoids delaying WAL fsyncs. If that fails, the
+            # remaining files are deleted together with the temporary directory.
+            with suppress(OSError):
                 release_table_files(checkpoint)
 
         self._worker = WorkerProcess("rusd.backup.export_worker", str(checkpoint))

@@ -163,7 +163,7 @@ class BackupReader:
         self._require_key_bucket()
 
     def _require_key_bucket(self) -> None:
-        """Raises SchemaError if the bucket is missing, which would read like an empty keyspace."""
+        """Raises SchemaError if the `key` bucket is missing, which would look like no keys."""
         if schema.KEY not in self.database.buckets:
             raise SchemaError("not an etcd database: bucket key is missing")
 

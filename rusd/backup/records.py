@@ -30,7 +30,8 @@ class RecordBatch(NamedTuple):
         Raises SchemaError for some invalid values; only `parse` detects all of them.
         """
         try:
-            # Most values begin with the key, which is short.
+            # A serialized KeyValue normally begins with its key. If the key's length fits in one
+            # byte, slicing the key out saves parsing the whole message.
             return [
                 value[2 : 2 + value[1]]
                 if value[0] == KEY_TAG and value[1] < LONG_KEY_BYTES

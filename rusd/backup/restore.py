@@ -147,7 +147,8 @@ def populate_member_dir(
         engine.close()
     datadir.set_current_database(directory)
     wal_id = pair_wal(member, wal_dir, is_new=True)
-    # The member extends the segment to its own size when it opens the WAL.
+    # A tiny first segment is enough here. When the member opens the WAL, it extends that segment to
+    # the normal segment size.
     with closing(Wal(wal_dir, limits=WalLimits(segment_bytes=4096), wal_id=wal_id)) as wal:
         initialize_wal(wal)
     return metadata
@@ -162,7 +163,8 @@ def _restored_metadata(
         for name in (schema.FINISHED_COMPACTION, schema.SCHEDULED_COMPACTION)
     )
     compacted = max(finished, scheduled)
-    # Compaction may have removed the records of the last revision.
+    # Compaction may have removed all records of the store's last revision, so the compacted
+    # revision can be higher than that of the last record.
     revision = max(max(last_revision, compacted, 1) + bump.revisions, bump.min_revision)
     if bump.mark_compacted:
         compacted = revision

@@ -90,7 +90,8 @@ def salvage(
     database = current_database(data / "member")
     if not is_directory(database):
         raise OSError(f"{data} is not a data directory of rusd: {database} does not exist")
-    # The contents of FORMAT may be corrupt too. A newer format is detected by its feature level.
+    # Only the existence of member/FORMAT is checked, because its contents may be corrupt too. Data
+    # of a newer release is rejected later, by the feature level that the database stores.
     if not has_rusd_data(data):
         raise OSError(
             f"{data} has no database with a member/FORMAT file, so its format is unsupported: use "
@@ -123,7 +124,8 @@ def salvage(
             report.revision = read_store_metadata(engine.tables.state).revision
             checkpoint = Path(temporary, "checkpoint")
             engine.checkpoint(checkpoint)
-            engine.cancel_background_work()  # RocksDB would keep compacting the temporary database
+            # Only the checkpoint is needed now, so stop RocksDB's compactions of this database.
+            engine.cancel_background_work()
         export_to_file(checkpoint, target, progress)
     return report
 
@@ -198,7 +200,9 @@ class _SalvagedDatabase:
         """Repairs the copied metadata, current key values, auth data and leases so that they are
         consistent with each other, and WAL entries can be replayed on them.
         """
-        if get(self._tables.state, CLUSTER_ROW) is None:  # a restore replaces the membership anyway
+        # The replay and the export need a membership. An empty one can stand in for a lost one,
+        # because a restore replaces the membership anyway.
+        if get(self._tables.state, CLUSTER_ROW) is None:
             self.keys.write_state_rows(Membership(0, 0).rows())
         self.keys.repair(self._is_lease_gone)
         if self._state_reader.gaps:
@@ -206,7 +210,7 @@ class _SalvagedDatabase:
         if self._state_reader.has_gap(QUOTA_ROW_PREFIX, QUOTA_ROW_PREFIX + b"\xff"):
             self._report.losses.append("prefix quotas may be missing or obsolete")
         self._repair_leases()
-        # Safety: rows can be lost even though every checksum is valid.
+        # Safety: the stored totals reveal rows that are lost even though every checksum is valid.
         self._check_totals()
 
     def _check_totals(self) -> None:
@@ -251,9 +255,9 @@ class _SalvagedDatabase:
                 self.keys.write_state_rows([(AUTH_ENABLED_ROW, b"\x01")])
                 losses.append("whether authentication was enabled: it is enabled in the snapshot")
         elif not is_known or get(state, AUTH_ENABLED_ROW) is not None:
-            self.keys.write_state_rows(
-                [(AUTH_ENABLED_ROW, None)]
-            )  # without root, auth could not be administered
+            # There is no root user. With authentication enabled, no client could administer the
+            # restored cluster.
+            self.keys.write_state_rows([(AUTH_ENABLED_ROW, None)])
             losses.append(
                 "the authentication settings. AUTHENTICATION IS DISABLED IN THE SNAPSHOT: if it "
                 "was enabled, create the users and enable it before clients can reach the cluster"

@@ -44,6 +44,9 @@ class SstBuilder:
         self._newest_revisions: dict[bytes, bytes] = {}
         """The revision of the newest event of each live key."""
         self._digests = [hashlib.sha256() for _ in range(4)]
+        """One digest each for the records' revisions, tombstone flags, value sizes and values. With
+        a single digest, the result would depend on where the batches end.
+        """
 
     def load(self, backup: BackupReader, advance: ProgressCallback) -> int:
         """Converts all key-value records of the snapshot `backup` to SST files, and returns the
@@ -68,7 +71,9 @@ class SstBuilder:
         return last_revision
 
     def digest(self) -> bytes:
-        """Identifies the loaded records, regardless of their pages in the snapshot file."""
+        """Returns a digest of the loaded records, which does not depend on how the snapshot file
+        divides them into pages.
+        """
         return b"".join(each.digest() for each in self._digests)
 
     def _add_to_digests(self, records: RecordBatch) -> None:
@@ -131,7 +136,8 @@ def _load_chunk(chunk: RecordChunk, leases: Lessor, loader: BulkLoader) -> None:
         if kvs and kvs[number].key != key:
             raise SchemaError(f"bucket key: revision {format_revision(row)} has two keys")
         if not key:
-            continue  # a placeholder from --bump-revision
+            # etcdutl's --bump-revision adds a record without a key, which only raises the revision.
+            continue
         if is_tombstone:
             loader.delete(row, replaced, key)
             continue

@@ -57,7 +57,8 @@ def replay_wal(
     if not applied or (applied_entry is not None and applied_entry.term != term):
         blocker = blocker or "they do not continue the tables"
     if not blocker:
-        # An entry that was applied in part is committed.
+        # If the tables contain some requests of the next entry, that entry is committed even if the
+        # WAL's commit index is lower: a member applies only committed entries.
         commit = max(log.commit, applied + bool(requests))
         blocker = _apply_entries(
             log, log.last_index if include_uncommitted else commit, tables, lost_values
@@ -93,12 +94,15 @@ def _apply_entries(
         log.entries.__contains__, count(keyspace.consistent_index.log_index + 1)
     ):
         entry = log.entries[index]
-        # The only voter commits an entry by writing it.
+        # A sole voter is its own quorum, so every entry in its WAL is committed, even beyond the
+        # recorded commit index.
         if index > commit and not is_only_voter:
             return "they are not known to be committed (see --include-uncommitted)"
         if entry.term < keyspace.consistent_index.term:
             return "they do not continue the tables"
-        if entry.kind != EntryKind.NORMAL:  # a restore replaces the membership and the epochs
+        # Other kinds of entries change only the membership or the epochs. They can be skipped,
+        # because a restore replaces both.
+        if entry.kind != EntryKind.NORMAL:
             is_only_voter &= entry.kind != EntryKind.CONF_CHANGE
             applier.finish_entry(entry.term, index)
             continue

@@ -36,7 +36,8 @@ def export(checkpoint: Path, target: BinaryIO, on_size: Callable[[int], object])
     `on_size` is called with the file's size in bytes before the first byte is written. Raises
     CorruptBackendError if data that the snapshot needs is corrupt or lost, ExportError and OSError.
     """
-    live_files(checkpoint)  # with a corrupt MANIFEST, RocksDB may silently open an older state
+    # `live_files` raises if the MANIFEST is corrupt. RocksDB may silently open an older state then.
+    live_files(checkpoint)
     with open_read_only(checkpoint) as tables:
         membership = Membership.load(tables.state)
         if membership is None:
@@ -59,7 +60,8 @@ def _buckets(tables: Backend, membership: Membership, key_items: BucketItems) ->
     yield schema.AUTH, _auth_bucket(tables.state)
     yield schema.AUTH_USERS, _users_or_roles_bucket(tables.state, USER_PREFIX)
     yield schema.AUTH_ROLES, _users_or_roles_bucket(tables.state, ROLE_PREFIX)
-    # A restore replaces the membership and ignores these buckets, but etcd's tools need them.
+    # A restore replaces the membership and ignores the next three buckets, but etcd's tools need
+    # them.
     yield schema.CLUSTER, [(schema.CLUSTER_VERSION, rusd.CLUSTER_VERSION.encode())]
     yield schema.MEMBERS, _members_bucket(membership)
     removed = sorted((_member_key(member), b"removed") for member in membership.removed)
@@ -94,10 +96,10 @@ def _lease_bucket(state: Rdict) -> BucketItems:
 def leases_from_rows(lease_rows: Iterable[tuple[bytes, bytes]]) -> Iterator[Lease]:
     """Converts lease rows of the state table to etcd's `Lease` messages, in bucket key order.
 
-    Checkpoints are left out. By default, etcd never clears a restored `RemainingTTL`: it would
-    renew the lease for only that long, while it promises the full TTL.
+    Lease checkpoints are left out. By default, etcd never clears a restored `RemainingTTL`, so etcd
+    would renew the lease for only that long, while promising the client the full TTL.
     """
-    # Only the stored TTLs are exported, so the clock does not matter.
+    # Only the stored TTLs are exported, so the lessor's clock does not matter.
     lessor = Lessor(lambda: 0.0)
     lessor.load(lease_rows)
     for lease in sorted(lessor, key=lambda lease: lease.id % 2**64):

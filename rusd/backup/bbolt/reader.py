@@ -130,7 +130,8 @@ class BboltDatabase:
         try:
             self._map.close()
         except BufferError:
-            # A propagating exception refers to a page. The map is freed with the exception.
+            # A view of a page is still alive, as in the traceback of a propagating exception. The
+            # memory map is freed together with the last such view.
             return
 
     @property
@@ -374,7 +375,8 @@ def _parse_leaf(page: BboltPage) -> LeafPage:
     end = len(body)
     if headers_end > end:
         raise BboltError(page.id, f"{count} items do not fit")
-    # The offset check below detects a corrupt count, unless that count is 0. bbolt zeroes pages.
+    # The offset check below detects a corrupt item count, unless that count is 0: the leaf would
+    # then look empty. bbolt zeroes its pages, so a leaf that is really empty has no element header.
     if not count and any(body[headers_end : headers_end + LEAF_ELEMENT.size]):
         raise BboltError(page.id, "its count of items is 0, but it has an item")
     sizes = list(unpack(f"<{4 * count}I", body[PAGE_HEADER.size : headers_end]))
@@ -382,7 +384,8 @@ def _parse_leaf(page: BboltPage) -> LeafPage:
     del sizes[::4]
     positions = sizes[::3]
     del sizes[::3]
-    # Keys and values alternate without gaps. Otherwise, a size or a position is corrupt.
+    # bbolt stores keys and values alternately and without gaps, so each item must start where the
+    # previous item ends. Otherwise, a size or a position is corrupt.
     boundaries = list(accumulate(sizes, initial=headers_end))
     starts = list(map(add, positions, range(PAGE_HEADER.size, headers_end, LEAF_ELEMENT.size)))
     if starts != boundaries[:-1:2] or boundaries[-1] > end:

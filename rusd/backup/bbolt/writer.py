@@ -79,7 +79,7 @@ def write(file: BinaryIO, buckets: Buckets, layout: FileLayout) -> None:
 
     Raises ValueError if the buckets do not match the layout.
     """
-    # Both meta pages refer to the same root, so either one is sufficient.
+    # bbolt expects two meta pages. Both refer to the same root, so a reader can use either.
     for number in (0, 1):
         meta = META_FIELDS.pack(
             MAGIC,
@@ -114,6 +114,7 @@ class _PageWriter:
         for name, items in buckets:
             if name in headers:
                 raise ValueError(f"duplicate bucket {name!r}")
+            # As in bbolt, a bucket of up to a quarter of a page is stored inline in its header.
             headers[name] = self._write_tree(items, self._page_size // 4)
         root, _ = BUCKET_HEADER.unpack(self._write_tree(sorted(headers.items()), 0, FLAG_BUCKET))
         return FileLayout(self._page_size, self._next_page_id, root)
@@ -124,7 +125,8 @@ class _PageWriter:
         A bucket that fits in `inline_bytes` is not written, but appended to the header.
         """
         levels: list[_BranchBuilder] = []
-        leaf: list[bytes] = []  # each key is followed by its value
+        # The items of the leaf page that is being filled: each key is followed by its value.
+        leaf: list[bytes] = []
         size = _PAGE_HEADER_BYTES
         last = b""
         page_size = self._page_size
@@ -230,7 +232,7 @@ def _leaf_elements(leaf: list[bytes], flags: int) -> bytes:
         fields[4 * number + 2] = key_size
         fields[4 * number + 3] = value_size
         position += key_size + value_size - _LEAF_ELEMENT_BYTES
-    # One call of `pack` for the page takes a third of the time of one for each item.
+    # Packing all element headers in one call takes a third of the time of one call per item.
     return _elements_struct(count).pack(*fields)
 
 
