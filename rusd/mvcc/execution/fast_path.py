@@ -82,7 +82,7 @@ class CompareAndWrite:
     ) -> None:
         self.has_puts = has_puts
         """False if it deletes `key`."""
-        # The key to compare, and its expected mod revision.
+        # The compare succeeds if `compare_key` has this mod revision, which is 0 for a missing key.
         self.compare_key = compare_key
         self.expected_mod_revision = mod_revision
 
@@ -249,7 +249,8 @@ def _parse_put_op(message: bytes, position: int) -> tuple[bytes, bytes, int, int
 
 
 def _parse_compare_and_write(message: bytes) -> CompareAndWrite | None:
-    # Compare: target MOD, key, mod revision.
+    # The request must begin with one Compare that has exactly these fields: target MOD, a key and a
+    # mod revision.
     size, position = _length_at(message, 1)
     end = position + size
     if message[0] != 0x0A or message[position] != 0x10 or message[position + 1] != 2:
@@ -271,10 +272,10 @@ def _parse_compare_and_write(message: bytes) -> CompareAndWrite | None:
     if has_puts:
         key, value, lease, end = _parse_put_op(message, end + 1)
     else:
-        key, end = _parse_key_op(message, end + 1, 0x1A)  # a delete
+        key, end = _parse_key_op(message, end + 1, 0x1A)  # field 3: request_delete_range
     failure_read_key = b""
     if end < len(message) and message[end] == 0x1A:
-        failure_read_key, end = _parse_key_op(message, end + 1, 0x0A)  # a range
+        failure_read_key, end = _parse_key_op(message, end + 1, 0x0A)  # field 1: request_range
     if end != len(message):
         return None
     return CompareAndWrite(

@@ -31,7 +31,8 @@ def load_values(keyspace: Keyspace, keys: list[bytes]) -> Steps[None]:
     fetched_bytes = 0
     for key in keys:
         if keyspace.state is not state:
-            return  # a snapshot has replaced it
+            # A snapshot has replaced the keyspace's state while this generator was paused.
+            return
         meta = state.index.get(key)
         if meta is None or state.is_cached(key):
             continue
@@ -47,7 +48,9 @@ def load_values(keyspace: Keyspace, keys: list[bytes]) -> Steps[None]:
                 fetched_bytes = 0
                 time_slice.restart()
         else:
-            with suppress(Exception):  # the request reads the key again, and gets the error
+            # A failed prefetch is harmless: the request reads the key again, and gets the error
+            # then.
+            with suppress(Exception):
                 state.get(key)
             if time_slice.is_over():
                 yield from time_slice.pause()
@@ -59,7 +62,9 @@ def _fetch_values(keyspace: Keyspace, keys_by_row: dict[bytes, bytes]) -> Steps[
     state = keyspace.state
     values: dict[bytes, bytes] = {}
     yield from keyspace.disk.fetch(state.backend.events, list(keys_by_row), values)
-    for row, value in values.copy().items():  # the threads still run if the wait was skipped
+    # Iterate over a copy. If the caller skipped the wait (`run_to_completion`), the threads may
+    # still be adding to `values`.
+    for row, value in values.copy().items():
         state.cache_event(keys_by_row[row], row, value)
 
 

@@ -81,11 +81,15 @@ class ResponseBuffer(ReadMemory):
     def finish(self, parts: list[bytes]) -> bytes:
         """Returns the response that ends with `parts`."""
         if self.spool is not None:
-            return self.move(parts).getvalue()  # which does not copy
+            # `getvalue` returns the buffer without copying it, so the response is in memory only
+            # once.
+            return self.move(parts).getvalue()
         parts.insert(0, self._header)
         response = b"".join(parts)
         if self.send is None:
-            self.expect(len(response))  # short or cached: measuring the parts would cost more
+            # A short or cached response has reserved no memory yet. Reserve it only now, because
+            # adding up the sizes of the parts before the join would cost more.
+            self.expect(len(response))
         return response
 
 
@@ -290,7 +294,8 @@ def _collect_kvs(
             yield from time_slice.pause_after(collected[-1], limit - moved - len(collected))
 
 
-# Small KeyValues read between two clock checks: initially, and later.
+# How many KeyValues `_collect_kvs` reads in its first batch, and in each later one. It checks the
+# clock after each batch.
 _INITIAL_BATCH_KEYS = 16
 _NORMAL_BATCH_KEYS = 128
 
@@ -320,7 +325,8 @@ def _sorted_and_filtered(
     buffer.
     """
     max_keys = request.limit + 1 if request.limit > 0 else view.count
-    # With a sort target and no sort order, etcd applies the limit before it sorts.
+    # If a request has a sort target but no sort order and no filter, etcd applies the limit before
+    # it sorts. rusd does the same, so that both return the same keys.
     is_limited_first = request.sort_order == RangeRequest.NONE and not has_revision_filters(request)
     is_in_key_order = (
         request.sort_target == RangeRequest.KEY and request.sort_order != RangeRequest.DESCEND
@@ -384,7 +390,7 @@ def _candidates(
 
 
 def _keep_first(selected: list[_Candidate], request: RangeRequest, count: int) -> None:
-    # Stable, so that ties keep ascending key order both ways.
+    # The sort is stable, so rows that tie stay in ascending key order in either sort direction.
     selected.sort(key=_GET_SORT_KEY, reverse=request.sort_order == RangeRequest.DESCEND)
     del selected[count:]
 

@@ -1,5 +1,7 @@
-"""Serves transactions that cannot write. They never enter the log, so writes continue between their
-steps, but all their compares and ranges see the keyspace as of the first step.
+"""Serves read-only transactions, which never enter the Raft log.
+
+Writes continue between the steps of such a transaction, but all its compares and ranges see the
+keyspace as of its first step.
 """
 
 from typing import Final
@@ -32,7 +34,8 @@ def read_only_txn(
             reader.pin()
             yield wait
     finally:
-        steps.close()  # cancels its disk reads
+        # If the request was cancelled, closing the generator cancels its pending disk reads.
+        steps.close()
     return b"".join(parts)
 
 
@@ -60,7 +63,10 @@ class _TxnReader:
         self._keyspace.counters.ranges += self._range_count
 
     def pin(self) -> None:
-        """Fixes what the compares and ranges of all branches will see, unless that is done."""
+        """Pins the views of all branches' compares and ranges, so that later writes do not show.
+
+        Only the first call has an effect.
+        """
         if not self._pinned:
             bounds = _all_bounds(self._plan)
             if self._reserve is not None:
@@ -68,7 +74,7 @@ class _TxnReader:
             self._pinned = pin_views(self._keyspace, set(bounds))
 
     def _pinned_view(self, request: Compare | RangeRequest) -> ReadView | None:
-        """Returns None if the keyspace is unchanged since the first step."""
+        """Returns the request's pinned view, or None if nothing changed since the first step."""
         if self._keyspace.revision == self._revision:
             return None
         return self._pinned[key_bounds(request)]
@@ -123,7 +129,8 @@ class _TxnReader:
             self._range_count += 1
             self._remaining_bytes = txn.subtract_size(self._remaining_bytes, body)
             if self._reserve is not None:
-                self._reserve(len(body))  # for its copy in the response
+                # Reserve the body's size again, because the final join copies it into the response.
+                self._reserve(len(body))
             parts += txn.encode_response_op(kind, self._range_header, body)
 
     def _read_range(self, request: RangeRequest, view: ReadView | None) -> Steps[bytes]:

@@ -80,7 +80,9 @@ class ReadSet:
             if request.sort_target == RangeRequest.VALUE:
                 limit = 0
             elif request.keys_only or (limit and sorts_or_filters(request)):
-                return  # it reads no values, or only those that it selects
+                # Nothing to prefetch: the range reads no values, or only those of the rows that its
+                # sort and filters select, which are not known yet.
+                return
             if not is_read_only:
                 self._add_range(request, limit, self._rules.max_small_request_keys)
             else:

@@ -130,7 +130,9 @@ class TxnPlan:
                 nested = TxnPlan(op.request_txn)
                 self.has_nested_txn = True
                 self.read_only = self.read_only and nested.read_only
-                self.serializable = False  # etcd sends it through the log, so it is linearizable
+                # etcd sends a request with a nested transaction through the Raft log, so such a
+                # request is always linearizable.
+                self.serializable = False
                 self.reads_at_revision = self.reads_at_revision or nested.reads_at_revision
                 self.has_puts = self.has_puts or nested.has_puts
                 self.multi_key_requests += nested.multi_key_requests
@@ -250,7 +252,7 @@ def subtract_size(max_bytes: int, part: bytes) -> int:
     return max_bytes - len(part)
 
 
-# Choosing and validating a branch.
+# Choosing and validating a transaction's branch.
 
 
 class TxnBranch(NamedTuple):
@@ -329,7 +331,8 @@ def check_branch(keyspace: Keyspace, branch: TxnBranch) -> None:
     do not execute the range.
     """
     _check_puts(keyspace, branch, 0)
-    # Safety: all members must reject it alike, even those that build no response.
+    # Safety: every member must reject an invalid range, even one that builds no response. Otherwise
+    # only some members would apply the transaction's writes.
     _check_ranges(keyspace, branch)
 
 
@@ -353,8 +356,8 @@ def _check_puts(keyspace: Keyspace, branch: TxnBranch, copied_bytes: int) -> int
 def _check_ranges(keyspace: Keyspace, branch: TxnBranch) -> None:
     for kind, request in branch.operations:
         if kind == RANGE and request.revision:
-            # A negative revision reads the latest, but here etcd compares it with the compacted one
-            # as well.
+            # A negative revision reads the latest data. Inside a transaction, however, etcd still
+            # compares it with the compacted revision, so rusd does too.
             if request.revision < keyspace.compacted_revision:
                 raise CompactedError
             keyspace.check_revision(request.revision)
@@ -377,11 +380,13 @@ def check_prefix_quotas(keyspace: Keyspace, branch: TxnBranch) -> Steps[None]:
         quotas.predict(changes, key, size)
     if not exceeds_limits(changes):
         return
-    # In key order, so that overlapping ranges do not free a key twice.
+    # The puts alone exceed a quota, so credit the keys that the deletes free. Visit the ranges in
+    # key order, so that `last` shows which keys an overlapping range has already freed.
     last = b""
     for request in sorted(deletes, key=operator.attrgetter("key")):
         for number, key in enumerate(keys_in(keyspace.state, request), 1):
-            # Safety: a key that is freed twice would let the transaction exceed the quota.
+            # Safety: credit each deleted key once, and not if the transaction also puts it. A key
+            # that is freed twice would let the transaction exceed the quota.
             if key > last and key not in sizes:
                 quotas.predict(changes, key, 0)
                 last = key
@@ -421,7 +426,7 @@ def check_put_lease_exists(keyspace: Keyspace, request: PutRequest) -> None:
         raise LeaseNotFoundError
 
 
-# Executing operations.
+# Executing the operations of a validated branch, and encoding their responses.
 
 
 class PreparedOp(NamedTuple):

@@ -62,7 +62,8 @@ def apply_txn(keyspace: Keyspace, plan: TxnPlan) -> WriteOutcome:
     size = _stored_bytes(keyspace, plan.value_scans) if plan.value_scans else 0
     if size > rules.MAX_SMALL_TXN_SCANNED_BYTES:
         return _execute(keyspace, plan, is_large=True)
-    # Safety: a replay after a crash must split the entry into the same batches.
+    # Safety: a replay after a crash must split the entry into the same write batches. If the
+    # pending batch has no room for this transaction's keys, that batch is written first.
     if not keyspace.has_room_for(key_count):
         return in_next_batch(partial(apply_small_txn, keyspace, plan))
     size_as_keys = (
@@ -161,7 +162,8 @@ def _prepare_slow_operations(keyspace: Keyspace, branch: TxnBranch) -> Steps[Non
     """
     keyspace_state = keyspace.state
     responses = keyspace.responses
-    # The keys that the operations so far put, and those that they delete.
+    # Track the keys that the transaction's earlier operations will put and delete. They are not
+    # applied yet, but they change which keys a later delete covers.
     put_keys: set[bytes] = set()
     deleted: set[bytes] = set()
     writes: list[Write] = []
@@ -187,14 +189,17 @@ def _prepare_slow_operations(keyspace: Keyspace, branch: TxnBranch) -> Steps[Non
             put_keys.difference_update(keys_put_in_txn)
             deleted.update(keys, keys_put_in_txn)
             if request.range_end:
-                yield None  # it may have passed over many keys that are already deleted
+                # Yield after each range delete: filtering its keys may have taken long even if
+                # earlier operations have already deleted them all.
+                yield None
         elif not txn.is_point_read(request):
             read = _read_ahead(keyspace, request, writes)
             if request.revision > 0:
                 read = _limit_steps(read, history_steps)
             body = yield from responses.build_incrementally(read)
             finish = partial(bytes, body)
-            yield None  # a short read does not, and there may be thousands
+            # A short read never yields by itself, and a transaction may have thousands of them.
+            yield None
         if finish is not None:
             operations[index] = kind, PreparedOp(finish)
 

@@ -128,7 +128,8 @@ def _mean_bytes(keyspace: Keyspace, start: bytes, count: int, samples: int) -> i
     keys = keyspace.state.keys
     stride = (count + samples - 1) // samples
     first = keys.bisect_left(start)
-    # The offset varies, so that no fixed layout hides large values.
+    # Shift the sampled positions with the revision, so that no fixed arrangement of keys can always
+    # hide its large values between them.
     positions = range(first + keyspace.revision % stride, first + count, stride)
     return sum(keyspace.size_of(keys[each]) for each in positions) // len(positions)
 

@@ -1,4 +1,4 @@
-"""The RocksDB backend of a keyspace. This module makes all reads, and gives their errors types.
+"""Wraps a keyspace's RocksDB database, and turns every failed read into a typed error.
 
 A table is a RocksDB column family; `rows` describes their layout. A read returns everything that
 was written or raises `BackendError`. rocksdict's own `items`, `keys` and `values` end silently at
@@ -63,7 +63,8 @@ class Backend:
     @classmethod
     def from_db(cls, db: Rdict) -> "Backend":
         """Returns the backend for an open database that has the three column families."""
-        no_wal_options: Any = WriteOptions()  # in the stubs, its attributes are methods
+        # Typed as Any because rocksdict's stubs wrongly declare these attributes as methods.
+        no_wal_options: Any = WriteOptions()
         no_wal_options.disable_wal = True
         no_wait_options: Any = WriteOptions()
         no_wait_options.disable_wal = True
@@ -100,15 +101,19 @@ class Backend:
             raise translate_error(error) from error
 
     def is_write_stalled(self) -> bool:
-        """Returns whether `write` would block until flushes or compactions have caught up. On the
-        event loop, ask before each write. Raises `BackendError` if that work has failed.
+        """Returns whether `write` would block until RocksDB's flushes or compactions catch up.
+
+        On the event loop, call this before each write. Raises `BackendError` if a flush or a
+        compaction has failed.
         """
-        # RocksDB delays a write by the size of the previous one, so an empty write takes the delay.
-        # The real batch cannot be tried instead, because rocksdict consumes it even if it fails.
+        # Probe with an empty batch: RocksDB delays a write by the size of the previous one, so even
+        # an empty write is stalled. The real batch cannot be the probe, because rocksdict consumes
+        # a batch even if its write fails.
         try:
             self.state.write(new_batch(), self.no_wait_options)
         except Exception as error:
-            if str(error) == "Result incomplete: Write stall":  # rocksdict has no error classes
+            # rocksdict has no error classes, so only the message identifies a write stall.
+            if str(error) == "Result incomplete: Write stall":
                 return True
             raise translate_error(error) from error
         return False
@@ -116,7 +121,7 @@ class Backend:
 
 def new_batch() -> WriteBatch:
     """Returns an empty write batch for raw byte keys and values."""
-    # raw mode; a keyword argument is slower
+    # True selects raw mode. It is passed by position because a keyword argument is slower.
     return WriteBatch(True)  # noqa: FBT003
 
 
@@ -146,7 +151,8 @@ def require_from_snapshot(snapshot: Snapshot, key: bytes) -> bytes:
     try:
         value: bytes = snapshot[key]
     except Exception as error:
-        if str(error) == "key not found":  # rocksdict has no error classes
+        # rocksdict has no error classes, so only the message identifies a missing row.
+        if str(error) == "key not found":
             raise CorruptBackendError(f"a table lacks the row {key.hex()}") from None
         raise translate_error(error) from error
     return value
@@ -167,8 +173,8 @@ def translate_error(error: Exception, prefix: str = "") -> Exception:
     if type(error) is not Exception and not isinstance(error, DbClosedError):
         return error
     status = str(error)
-    # While it opens a database, RocksDB reports some failed system calls as corruption. Of these,
-    # only a missing file is.
+    # While it opens a database, RocksDB reports some failed system calls as corruption. Only a
+    # missing file really is corruption: any other failed call says nothing about the data.
     has_failed_call = "IO error" in status and os.strerror(errno.ENOENT) not in status
     if status.startswith("Corruption") and not has_failed_call:
         return CorruptBackendError(prefix + status)
@@ -182,11 +188,13 @@ def scan(
 
     Set `fill_cache` if the rows are likely to be read again soon. Raises `BackendError`.
     """
-    options: Any = _bounded_options(end)  # the stubs lack the argument of `fill_cache`
+    # Typed as Any because rocksdict's stubs omit the argument of `fill_cache`.
+    options: Any = _bounded_options(end)
     # Filling the block cache makes a long scan up to an eighth slower, and evicts the blocks of hot
     # keys.
     options.fill_cache(fill_cache)
-    # The cursor is created here: a generator would create it only at its first step.
+    # Open the cursor here, so that the scan sees the table as of this call. The generator would
+    # open it only at its first step, after other writes may have happened.
     return _iterate_forward(_open_cursor(table, options), start, options)
 
 
@@ -200,7 +208,11 @@ def _open_cursor(table: Rdict, options: ReadOptions | None = None) -> RdictIter:
 def _iterate_forward(
     cursor: RdictIter, start: bytes, _options: ReadOptions
 ) -> Iterator[tuple[bytes, bytes]]:
-    """The cursor points into the upper bound in its `_options`, which this keeps alive."""
+    """Yields the rows from `start` on.
+
+    The cursor points into the upper bound that `_options` owns. The argument only keeps that memory
+    alive.
+    """
     cursor.seek(start)
     read_key: Any = cursor.key
     read_value: Any = cursor.value
@@ -208,7 +220,7 @@ def _iterate_forward(
     while (key := read_key()) is not None:
         yield key, read_value()
         advance()
-    # Safety: a read error looks like the end of the rows.
+    # Safety: a cursor that hits a read error looks as if it had reached the last row.
     _raise_if_cursor_failed(cursor)
 
 
@@ -234,7 +246,8 @@ def scan_reverse(table: Rdict, start: bytes, last: bytes) -> Iterator[tuple[byte
 
     Raises `BackendError`.
     """
-    # No bound is set: given a lower bound, rocksdict 0.3.29 sets the upper bound instead.
+    # Set no lower bound on the cursor: given one, rocksdict 0.3.29 sets the upper bound instead.
+    # `_iterate_backward` stops at `start` by itself.
     cursor = _open_cursor(table)
     cursor.seek_for_prev(last)
     return _iterate_backward(cursor, start)
@@ -248,8 +261,10 @@ def _iterate_backward(cursor: RdictIter, start: bytes) -> Iterator[tuple[bytes, 
 
 
 class Cursor:
-    """A position in the rows [start, end) of a table, as of its creation. It begins at the first,
-    or without `start`, reads nothing before `seek`. Its methods raise `BackendError`.
+    """A position in the rows [start, end) of a table, as they were when the cursor was created.
+
+    The cursor begins at the first row. If `start` is None, call `seek` before reading. The methods
+    raise `BackendError`.
     """
 
     def __init__(
@@ -258,9 +273,11 @@ class Cursor:
         """Set `is_bulk_read` for one forward pass over a whole table. The cursor then reads ahead,
         and does not evict the blocks of hot keys from the block cache.
         """
-        self._options = _bounded_options(end)  # rocksdict's iterator points into them
+        # rocksdict's iterator points into the options' memory, so the cursor must keep them alive.
+        self._options = _bounded_options(end)
         if is_bulk_read:
-            options: Any = self._options  # the stubs lack the argument of `fill_cache`
+            # Typed as Any because rocksdict's stubs omit the argument of `fill_cache`.
+            options: Any = self._options
             options.fill_cache(False)  # noqa: FBT003
             options.set_readahead_size(_READAHEAD_BYTES)
         self._cursor = _open_cursor(table, self._options)
@@ -282,7 +299,10 @@ class Cursor:
         return value
 
     def value_or_none(self) -> bytes | None:
-        """Returns None if there is no current row. Then `key` checks for an error."""
+        """Returns the current row's value, or None after the last row or a read error.
+
+        Call `key` to tell the two apart: it raises the error.
+        """
         value: bytes | None = self._value()
         return value
 
@@ -302,8 +322,9 @@ class Cursor:
         self._cursor.seek(key)
 
     def advance(self, key: bytes) -> bytes | None:
-        """Moves forward to the first row at or after `key`, and returns its key. That is fastest if
-        it is the current row or the next.
+        """Moves forward to the first row at or after `key`, and returns that row's key.
+
+        No seek is needed if that row is the current one or the next.
         """
         found = self.key()
         if found is not None and found < key:
@@ -315,8 +336,9 @@ class Cursor:
         return found
 
     def require(self, key: bytes) -> bytes:
-        """Returns the value of a row that must exist, and moves past it. That is fastest if it is
-        the current row or the next.
+        """Returns the value of a row that must exist, and moves past the row.
+
+        No seek is needed if that row is the current one or the next.
         """
         if self.advance(key) != key:
             self.seek(key)
@@ -338,8 +360,9 @@ def scan_values(
     rows = scan(table, start, end, fill_cache=True)
     if row_count is None:
         return map(itemgetter(1), rows)
-    # `values` takes a sixth less time than a cursor. It hides errors, but the count reveals them,
-    # and counting with itertools is free.
+    # rocksdict's `values` takes a sixth less time than a cursor, but ends silently at a read error.
+    # So the values are counted, which is free with itertools, and `_remaining_values` takes over if
+    # there are too few.
     options = _bounded_options(end)
     counter = count(1)
     values = compress(table.values(from_key=start, read_opt=options), counter)
@@ -352,8 +375,10 @@ def _remaining_values(
     row_count: int,
     _options: ReadOptions,
 ) -> Iterator[bytes]:
-    """Continues a scan that has ended early from `rows`, which see the same state. It keeps that
-    scan's `_options` alive.
+    """Yields the values that the fast scan of `scan_values` missed because it ended early.
+
+    `rows` is a scan of the same state that reports errors. `_options` is only kept alive, because
+    the fast scan points into its memory.
     """
     found = next(counter) - 1
     if found < row_count:

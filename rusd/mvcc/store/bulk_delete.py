@@ -76,8 +76,8 @@ class BulkDelete:
         `metas` is the concatenation of the keys' fixed-size metadata records.
         """
         lease = metas[KEY_META_BYTES - 8 : KEY_META_BYTES]
-        # Usually all keys have the same lease, or none. Comparing byte columns detects that
-        # cheaply.
+        # Usually all keys have the same lease, or none. To detect that without a loop over the
+        # keys, compare each of the lease ID's 8 bytes across all records at once.
         if all(
             metas[KEY_META_BYTES - 8 + offset :: KEY_META_BYTES]
             == lease[offset : offset + 1] * len(keys)
@@ -154,7 +154,8 @@ def sort_live_keys(
     sorts.
     """
     if len(keys) * _SORT_VS_FILTER_SIZE_RATIO > len(keyspace_state):
-        # Filtering the sorted list of all live keys takes a tenth of the time of sorting.
+        # The set is a large part of the keyspace. Filtering the sorted list of all live keys then
+        # takes a tenth of the time of sorting the set.
         return filter(keys.__contains__, keyspace_state.keys)
     runs: deque[list[bytes]] = deque()
     for run in batched(keys, counts.staged_keys_per_step):

@@ -72,7 +72,7 @@ class BulkLoader:
         self.flush()
         for name, table in ((LATEST_TABLE, self._latest), (HISTORY_TABLE, self._history)):
             if table:
-                # Comparing keys is three times as fast as comparing whole items.
+                # Sort by the row key alone, which is three times as fast as comparing whole items.
                 self._write(name, sorted(table.items(), key=itemgetter(0)))
 
 

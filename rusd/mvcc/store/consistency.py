@@ -1,4 +1,4 @@
-"""Finds lost rows, which no checksum reveals, by comparing what a backend stores twice.
+"""Detects lost rows, which no checksum reveals, by comparing data that is stored twice.
 
 The live keys are in the latest table, are counted in the totals, and result from the events. All
 functions block, and raise `BackendError`.
@@ -72,8 +72,10 @@ def totals_mismatch(backend: Backend, found: Totals) -> str:
 
 
 def are_events_linked(backend: Backend) -> bool:
-    """Returns whether the stored puts are exactly those that the live keys and the later events
-    refer to. If so, there are no `mismatched_keys`. It needs no memory for the keys.
+    """Returns whether the stored puts are exactly those that live keys and later events refer to.
+
+    If so, `mismatched_keys` would find nothing. Unlike that function, this one does not hold all
+    keys in memory.
     """
     metadata = read_store_metadata(backend.state)
     balance = 0
@@ -121,6 +123,6 @@ def mismatched_keys(backend: Backend) -> Iterator[tuple[bytes, bytes, bytes]]:
 
 
 def _scan_committed_events(backend: Backend) -> Iterator[tuple[bytes, bytes]]:
-    """Leaves out the events that an unfinished bulk delete has staged."""
+    """Iterates over all events, except those that an unfinished bulk delete has staged."""
     end = REVISION_STRUCT.pack(read_store_metadata(backend.state).revision + 1, 0)
     return scan_events(backend.events, b"", end)

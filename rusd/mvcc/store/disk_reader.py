@@ -25,11 +25,17 @@ MAX_FETCHED_BYTES: Final = 1 << 20
 """With `MAX_FETCHED_ROWS`, about how much a caller of `DiskReader.fetch` may request at once."""
 
 _FAST_READ_S: Final = 0.00006
-"""A read from the page cache takes 10 to 30 us, and one from a local SSD about 100."""
+"""The longest read that counts as fast.
+
+A read from the page cache takes 10 to 30 us, and one from a local SSD about 100 us.
+"""
 _MAX_EXCESS_S: Final = 0.004
 """The disk is slow once recent reads have taken this much longer than fast ones would."""
 _SLOW_PERIOD_RATIO: Final = 200
-"""The disk counts as slow for this multiple of the last slow read. Then it is timed again."""
+"""The disk counts as slow for this many times the duration of the last slow read.
+
+After that period, reads run on the event loop again, which shows whether the disk is still slow.
+"""
 _MAX_SLOW_PERIOD_S: Final = 10.0
 
 _RowRead: TypeAlias = tuple[Rdict, bytes, dict[bytes, bytes] | None]
@@ -96,7 +102,8 @@ class DiskReader:
         count_sleeps = None if self._sleeps_before is None else self._count_sleeps
         if count_sleeps and duration_s > _FAST_READ_S and count_sleeps() == self._sleeps_before:
             duration_s = 0.0
-        # Capped, because a single delay may be the CPU scheduler's.
+        # Cap what one read adds, so that a single delay cannot mark the disk as slow: the CPU
+        # scheduler may have caused it.
         excess_s = self._excess_s + min(duration_s - _FAST_READ_S, _MAX_EXCESS_S * 0.4)
         self._excess_s = max(0.0, min(excess_s, _MAX_EXCESS_S))
         if excess_s > _MAX_EXCESS_S and self._threads is not None:
@@ -130,7 +137,7 @@ class DiskReader:
             return
         batch = self._next_batch
         ticket = object()
-        # Sorted, because neighbours often share a block.
+        # Sort the rows, because neighbouring rows often share a RocksDB block.
         batch.reads[ticket] = [(table, row, values) for row in sorted(set(rows))]
         try:
             yield None
@@ -139,7 +146,9 @@ class DiskReader:
                 self._submit(batch)
             if batch.is_running():
                 yield batch.call_when_done
-                yield None  # what follows belongs in the scheduler's time
+                # After a wait, a task resumes outside the scheduler's time budget. Yield once more,
+                # so that the caller's remaining work is queued fairly.
+                yield None
         finally:
             batch.leave(ticket)
 
@@ -150,14 +159,18 @@ class DiskReader:
                 if self._threads is not None:
                     batch.jobs.append(self._threads.submit(_read_rows, share, self._delay_read))
         except RuntimeError:
-            # No thread could be started. Raising would undo a write on this member alone, and each
-            # retry would leave another job in the pool's queue.
+            # No thread could be started, so give up prefetching. Raising the error would undo a
+            # write on this member alone, and each retry would leave another job in the pool's
+            # queue.
             batch.jobs.clear()
             self.stop()
 
 
 class _Batch:
-    """Fetches that share their jobs. A job and a wake-up for each would keep the loop busy."""
+    """Fetches that share their thread pool jobs.
+
+    A job and a wake-up for every single fetch would keep the event loop busy.
+    """
 
     def __init__(self) -> None:
         self.reads: dict[object, list[_RowRead]] = {}
@@ -190,7 +203,9 @@ class _Batch:
         del self.reads[ticket]
         if not self.reads:
             for job in self.jobs:
-                job.cancel()  # or cancelled calls could fill the pool's queue
+                # No fetch waits for this job any more. If it still ran, the jobs of cancelled
+                # requests could fill the pool's queue.
+                job.cancel()
 
 
 def _read_rows(reads: list[_RowRead], delay_read: Callable[[], None] | None) -> None:
@@ -198,7 +213,8 @@ def _read_rows(reads: list[_RowRead], delay_read: Callable[[], None] | None) -> 
     # regaining the GIL can take a whole event loop iteration.
     for table, group in groupby(reads, itemgetter(0)):
         wanted = list(group)
-        with suppress(BackendError):  # the requests read the rows again
+        # A failed prefetch is harmless: each request reads its rows again, and gets the error then.
+        with suppress(BackendError):
             found = get_many(table, [row for _, row, _ in wanted])
             if delay_read is not None:
                 delay_read()

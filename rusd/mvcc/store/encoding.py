@@ -49,7 +49,8 @@ def varint_at(message: bytes, position: int, max_bytes: int = 9) -> tuple[int, i
     Raises IndexError if the varint is truncated or longer than `max_bytes`. The default of 9 bytes
     keeps the result below 2^63.
     """
-    # A hostile length can make `position` huge. Compiled, such an index raises ValueError.
+    # A hostile length field can make `position` huge. In compiled code, indexing with such a number
+    # raises ValueError instead of the IndexError that callers expect.
     if position >= len(message):
         raise IndexError
     number = message[position]

@@ -52,7 +52,8 @@ def read_key_bucket(backend: Backend, last: int) -> Iterator[tuple[bytes, bytes]
 
 def to_bucket_items(rows: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
     """Converts rows of the events table to the items of etcd's `key` bucket."""
-    # A backup reads every row twice, and each further layer of iterators costs a row 0.05 us.
+    # This loop does not reuse `read_records`, for speed: a backup reads every row twice, and each
+    # further layer of iterators costs 0.05 us per row.
     for revision, value in rows:
         if value[REVISION_BYTES] == _PUT_EVENT_TAG:
             yield record_key(revision, is_tombstone=False), _kv_of_put(value)

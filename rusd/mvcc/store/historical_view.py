@@ -1,9 +1,27 @@
-"""The view of a key range at an earlier revision.
+"""Reads a key range as it was at an earlier revision.
 
-A key that existed then is either still in the `latest` table, or its delete is in the `history`
-table or in a tombstone block. All three are in key order, so the view merges them as it is read.
-It looks up an overwritten version only for a key that has changed since. It holds no more memory
-than a current view, and visits only the keys that the reader gets to.
+The key index holds only the current version of each live key. A read at an earlier revision must
+also find the versions that were overwritten or deleted since, without loading the whole range into
+memory or stalling the event loop.
+
+A key that existed at that revision is either still in the `latest` table, or its delete is in the
+`history` table or in a tombstone block. All three are in key order, so the view merges them while
+it is read. It looks up an overwritten version only for a key that has changed since. It holds no
+more memory than a current view, and visits only the keys that the reader gets to.
+
+A response also needs the number of keys in the whole range, even if it has a limit. `_count_at`
+computes that number first, and `RangeCounts` caches it for the following pages of a list.
+
+Example: a read at revision 4, when the store is at revision 7.
+
+    key  history                found in                        result at revision 4
+    a    put at 2               `latest`, unchanged since 4     the version of revision 2
+    b    put at 3, put at 5     `history`, replaced at 5        the version of revision 3
+    c    put at 4, delete at 6  `history`, deleted at 6         the version of revision 4
+    d    put at 7               `latest`, but created after 4   skipped
+
+The count is 3 by either of two methods. By keys: a and b are live and were created by revision 4,
+and c was deleted later. By events: 3 keys are live now, plus 1 delete and minus 1 creation since.
 """
 
 from bisect import bisect_left, bisect_right
@@ -56,9 +74,9 @@ PAUSED_SCAN_BYTES: Final = 4 << 20
 files, which may be a large value that the scan has not reached yet.
 """
 
-# Not Final, so that tests can lower them even in a compiled module.
+# The next two constants are not Final, so that tests can lower them even in a compiled module.
 _ROWS_PER_CHECK = 64
-"""How many rows are passed over between two chances to yield."""
+"""How many rows a scan may skip before it gives its reader a chance to yield."""
 _KEYS_PER_PART = 2000
 """How many live keys are counted at once."""
 
@@ -66,17 +84,21 @@ _ROWS_PER_SEEK: Final = 8
 """A scan of deletes checks this often whether it can skip the other deletes of a key."""
 
 _Version: TypeAlias = tuple[bytes, bytes | None]
-"""A key, and a row that starts with the packed revision of its version. None instead of a row only
-says that the scan has reached that key, so that its reader can yield.
+"""A key, and a row that starts with the packed revision of the key's version.
+
+A row of None is no result. It says that the scan has reached the key, and lets the reader yield.
 """
 _Gap: TypeAlias = tuple[bytes, bytes]
 """Two keys between which there are deleted keys, but none that existed at the view's revision."""
 _Counting: TypeAlias = Generator[int, None, KnownCount]
-"""Yields the cost of each step, where a live key costs 1."""
+"""A count in progress, which yields the cost of each step. Visiting a live key costs 1."""
 _DELETED_KEY_COST: Final = 4
 _EVENT_COST: Final = 12
 _EVENT_BYTES_PER_COST: Final = 16 << 10
-"""Large events cost more, because few fit in a step, and its seek reads one from each file."""
+"""An event costs 1 more for each this many bytes.
+
+Few large events fit into a step, and the seek that begins each step reads one from each SST file.
+"""
 _GET_KEY: Final = itemgetter(0)
 
 
@@ -164,9 +186,14 @@ def open_historical_view(
 def _count_at(
     keyspace: Keyspace, start: bytes, end: bytes | None, revision: int, gaps: list[_Gap]
 ) -> Steps[KnownCount]:
-    """Counts by the range's keys and by the later events in turns, because either may be millions
-    of rows while the other is none. The keys, which etcd also visits, get seven eighths of the
-    time. Appends the gaps that it finds to `gaps`, so that the view need not scan them again.
+    """Counts the keys that [start, end) had at `revision`.
+
+    There are two methods: visit the range's keys, or undo the events since `revision`. Either may
+    have to read millions of rows while the other reads none. So they take turns, and the first to
+    finish gives the result. The method by keys, which etcd also visits, gets seven eighths of the
+    time.
+
+    The gaps that the count finds are appended to `gaps`, so that the view need not scan them again.
     """
     if start == end:
         return KnownCount(start, 0, start)
@@ -176,7 +203,9 @@ def _count_at(
         by_keys = _count_by_keys(keyspace, start, end, revision, gaps)
     by_events = _count_by_later_events(keyspace, start, end, revision)
     time_slice = TimeSlice(keyspace.now)
-    keys_lead = 7 * 4 * _EVENT_COST  # the first four events are free
+    # `keys_lead` is how far the count by keys is ahead of its share of the work. The count by
+    # events starts with credit for four events, so that it goes first.
+    keys_lead = 7 * 4 * _EVENT_COST
     while True:
         try:
             keys_lead += next(by_keys) if keys_lead < 0 else -7 * next(by_events)
@@ -190,7 +219,11 @@ def _count_at(
 def _count_by_keys(
     keyspace: Keyspace, start: bytes, end: bytes | None, revision: int, gaps: list[_Gap]
 ) -> _Counting:
-    """Counts the range in parts. Writes between two parts cannot change the count of either."""
+    """Counts the keys created up to `revision` that are still live or were deleted later.
+
+    The range is counted in parts. Writes between two parts do no harm, because they cannot change
+    which keys existed at `revision`.
+    """
     bound = U64.pack(revision + 1)
     count = 0
     part_start = start
@@ -213,6 +246,8 @@ def _count_by_keys(
                 first_key = key if first_key is None or key < first_key else first_key
                 passed = None
                 continue
+            # If no result and no live key lies between two progress reports of the scan, record
+            # that stretch as a gap, or extend the previous gap.
             if passed is not None and bisect_right(live, passed) >= bisect_right(live, key):
                 gaps.append((gaps.pop()[0] if gaps and gaps[-1][1] is passed else passed, key))
             passed = key
@@ -226,7 +261,10 @@ def _count_by_keys(
 def _count_by_versions(
     keyspace: Keyspace, start: bytes, end: bytes | None, revision: int
 ) -> _Counting:
-    """Counts what a read returns, for a history in which a create revision proves nothing."""
+    """Counts the keys by reading their versions, for a revision that was imported from a snapshot.
+
+    Imported history may lack records, so a create revision does not prove when a key first existed.
+    """
     count = 0
     for _, row in versions_at(keyspace, start, end, revision, keyspace.backend.events.snapshot()):
         count += row is not None
@@ -237,8 +275,10 @@ def _count_by_versions(
 def _count_by_later_events(
     keyspace: Keyspace, start: bytes, end: bytes | None, revision: int
 ) -> _Counting:
-    """Keeps no iterator between its steps. One holds a block of each level-0 file, and so can hold
-    a hundred large values.
+    """Starts from the current number of keys, and undoes the creations and deletes since.
+
+    No RocksDB iterator stays open between two steps: an iterator holds a block of each level-0
+    file, which can add up to a hundred large values.
     """
     count = keyspace.state.count(start, end)
     first_key = next(iter(keyspace.live_keys(start, end)), None)
@@ -255,7 +295,8 @@ def _count_by_later_events(
                 first_key = key if first_key is None or key < first_key else first_key
         if position == last:
             return KnownCount(start, count, first_key or start)
-        max_cost += cost  # the steps grow, because each begins with a seek
+        # Make each step longer than the last, because every step pays for a new seek.
+        max_cost += cost
         yield cost
 
 
@@ -270,7 +311,9 @@ def _creations_and_deletes(
     time_slice = TimeSlice(keyspace.now)
     for row, value in tombstone_blocks.scan_events(keyspace.backend.events, first, last):
         if not cost:
-            time_slice.restart()  # or a slow seek would be repeated for every event
+            # Start the time slice after the seek. Otherwise a slow seek would use up the slice, and
+            # every step would read only one event.
+            time_slice.restart()
         is_delete = value[REVISION_BYTES] == DELETE_EVENT_TAG
         if is_delete != value.startswith(NO_REVISION):
             changes.append((event_key(value[REVISION_BYTES:]), is_delete))
@@ -300,7 +343,7 @@ def _versions(
 ) -> Iterator[_Version]:
     keyspace.check_revision(revision)
     bound = U64.pack(revision + 1)
-    # Not a generator function: the scans must see the tables as of this call.
+    # Open the scans here, not lazily in a generator: they must see the tables as of this call.
     latest = chain.from_iterable(CurrentView(keyspace, start, end).stored_row_batches())
     deleted = _deleted_keys(keyspace, start, end, bound, events, gaps)
     overwritten = Cursor(keyspace.backend.history, *history_range(OVERWRITTEN, start, end))
@@ -309,8 +352,10 @@ def _versions(
 
 
 def _created_bound(keyspace: Keyspace, bound: bytes) -> bytes:
-    """Returns the create revision from which on a key cannot have replaced a version before the
-    revision `bound`. An imported key can, if the snapshot lacked the tombstone between the two.
+    """Returns the lowest create revision that proves a key overwrote no version before `bound`.
+
+    That is normally `bound` itself. But an imported key may have overwritten a version that is
+    older than its create revision, if the snapshot lacked the tombstone between the two.
     """
     return max(bound, U64.pack(keyspace.state.imported_revision + 1))
 
@@ -419,12 +464,14 @@ def _deleted_singly(
         if rows % _ROWS_PER_SEEK == 0:
             escaped_key = row[:-REVISION_BYTES]
             if escaped_key == previous:
-                # Only the key's first delete at or after `bound` matters.
+                # This key has many deletes, and only its first one at or after `bound` matters.
+                # Seek to that delete, or past the key if the scan has reached it already.
                 cursor.seek(escaped_key + (b"\xff" if is_later else bound))
                 continue
             previous = escaped_key
         cursor.next()
-        # Such rows come in runs, and without its key a row takes a third less time.
+        # Deletes of keys that were created after the view's revision come in runs. Skip such a run
+        # by its values alone, which takes a third less time than also reading the row keys.
         while is_created_later and (rows + 1) % _ROWS_PER_SEEK and (rows + 1) % _ROWS_PER_CHECK:
             following = cursor.value_or_none()
             if following is None or not _is_created_after(following, created, events):

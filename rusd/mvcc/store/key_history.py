@@ -56,7 +56,8 @@ def read_key_history(
     tables = content.backend
     current_revision = content.revision
     compacted = content.compacted_revision
-    # These read snapshots, so writes and compactions between the yields do not affect them.
+    # The snapshot and the iterators below see the tables as they are now, so writes and compactions
+    # between the yields do not affect the result.
     events = tables.events.snapshot()
     replaced = [
         _replaced_event_rows(tables.history, section, key, before_revision)
@@ -70,7 +71,8 @@ def read_key_history(
     time_slice = TimeSlice(keyspace.now)
     for row, replaced_at in merge(newest, *replaced, deleted, reverse=True):
         main = REVISION_STRUCT.unpack(row)[0]
-        # A large range delete in progress may have written rows for a future revision.
+        # Skip versions from `before_revision` on. Also skip rows that a large range delete in
+        # progress has written for a future revision.
         if main >= before_revision or replaced_at > current_revision:
             continue
         if replaced_at != _NOT_REPLACED and replaced_at <= compacted:
@@ -120,7 +122,8 @@ def _range_deleted_event_rows(
     """
     rows = []
     compacted = state.compacted_revision
-    for block in state.tombstone_blocks[::-1]:  # a copy, because compaction changes the list
+    # Iterate over a copy, because a compaction may shorten the list while this generator is paused.
+    for block in state.tombstone_blocks[::-1]:
         if block.revision > compacted and block.first_key <= key <= block.last_key:
             keys, metas = tombstone_blocks.decode_block(require_from_snapshot(events, block.row))
             index = bisect_left(keys, key)

@@ -126,7 +126,7 @@ def compute_usage(
     tables = keyspace.backend
     limits = keyspace.limits
     blocks = list(keyspace.state.tombstone_blocks)
-    # The iterators read snapshots of the history table.
+    # Open the scans before the first yield, so that all see the history table as it is now.
     sections = [scan(tables.history, *history_range(each, start, end)) for each in HISTORY_SECTIONS]
     step = -(-keyspace.state.count(start, end) // _MAX_SAMPLED_KEYS)
     while chunk := list(islice(keyspace.live_keys(start, end), _ROWS_PER_CHUNK)):
@@ -159,7 +159,8 @@ def compute_usage(
             continue
         encoded_block = get(tables.events, block.row)
         if encoded_block is None:
-            continue  # just removed by a compaction
+            # A compaction has removed this tombstone block since the scan began.
+            continue
         keys, metas = tombstone_blocks.decode_block(encoded_block)
         first = bisect_left(keys, grouping.prefix)
         keys = keys[first : None if end is None else bisect_left(keys, end)]

@@ -387,8 +387,8 @@ class Keyspace:
         if lease:
             lease_field = b"\x30" + signed_varint(lease)
             lease_bytes = lease.to_bytes(8, "big", signed=True)
-        # When compiled, a format of only %b just copies its parts. A join would allocate a view per
-        # part, and `pack_meta` an object per number.
+        # Build the records with `%b` formats, which in compiled code only copy their parts. A join
+        # would allocate a view for each part, and `pack_meta` an object for each number.
         logical_size = u32(len(key) + len(value))
         meta = b"%b%b%b%b%b" % (event_row, create, u64(version), logical_size, lease_bytes)
         head = b"\x0a%b%b\x10%b\x18%b\x20%b%b" % (
@@ -443,7 +443,9 @@ class Keyspace:
             shard = self.state.index.shard(key)
             self._store_put(packed_revision, key, encoded_kv, meta, lease, shard)
         if old is not None:
-            # Its metadata may lack the lease. As after a restore, readers then take the KeyValue.
+            # Replace the old version's history row with only its revision, as a restore does.
+            # Readers then take the other fields from the stored KeyValue. The metadata would show
+            # them no lease if the lease does not exist on this cluster.
             row = history_row(DELETED if is_tombstone else OVERWRITTEN, key, packed_revision)
             self.state.pending.put(row, old[:REVISION_BYTES], self.backend.history_family)
         self.advance_revision(revision)
@@ -573,8 +575,8 @@ class Keyspace:
         else:
             deque(map(live.remove, deletion.scattered_keys), maxlen=0)
         if pending.sub_revision:
-            # Values that this transaction has put are not in the backend yet, so they must stay
-            # cached.
+            # Evict only the deleted keys. Values that this transaction has put are not in the
+            # backend yet, so they must stay cached.
             for cache in (state.young_cache, state.old_cache):
                 deque(map(cache.pop, keys, repeat(None)), maxlen=0)
         else:
@@ -620,7 +622,8 @@ class Keyspace:
         """
         state = self.state
         batch.put(PHYSICALLY_COMPACTED_ROW, U64.pack(revision))
-        # Only reads at older revisions need the handles of these tombstone blocks.
+        # Delete the handles of the tombstone blocks up to `revision`. Only reads at earlier
+        # revisions need them, and those are now rejected as compacted.
         obsolete_count = tombstone_blocks.count_up_to(state.tombstone_blocks, revision)
         for handle in state.tombstone_blocks[:obsolete_count]:
             tombstone_blocks.delete_handle(batch, handle)
@@ -712,7 +715,8 @@ class Keyspace:
         self._entry_copied_bytes += self.state.pending.copied_bytes
         if self._entry_copied_bytes > rules.MAX_COPIED_BYTES and self.undelivered_txns:
             self.undelivered_txns = [(oldest_revision(self.undelivered_txns), DISCARDED_CHANGES)]
-        if not self.consistent_index.requests:  # the entry is complete
+        # A consistent index without a partial request count means that the log entry is complete.
+        if not self.consistent_index.requests:
             self._entry_copied_bytes = 0
 
     def rollback(self) -> None:

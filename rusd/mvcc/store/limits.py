@@ -23,7 +23,7 @@ class KeyspaceLimits:
     journal_step_entries: int = 4096
     """How many entries' records the journal deletes at once."""
 
-    # Transactions.
+    # Limits on the work of one transaction.
 
     max_txn_revisited_keys: int = 5_000_000
     """The keys that a transaction may visit, beyond the number of live keys. This many take about
@@ -34,14 +34,14 @@ class KeyspaceLimits:
     response is dropped. The key index cannot tell their cost beforehand.
     """
 
-    # Size estimates, which read a sample from the disk.
+    # Sampling rates of the key usage report, which estimates sizes by reading some rows from disk.
 
     max_history_stride: int = 500
     """At least one in this many old revisions is read."""
     tombstone_stride: int = 100
     """One in this many keys of a large range delete is read."""
 
-    # Watches.
+    # Limits on the delivery of events to watchers.
 
     watchers_per_step: int = 256
     """How many watchers get their events between two checks of whether to yield to the
@@ -68,7 +68,10 @@ class KeyspaceLimits:
     up from, is full. The newest batch is indexed again as it grows.
     """
     loaded_batch_revisions: int = 4096
-    """The same for a batch from the backend. Each unsynced watcher takes a step for each batch."""
+    """The number of revisions at which a batch that is read from the backend is full.
+
+    Each unsynced watcher takes one step for each batch.
+    """
 
 
 KEYSPACE_LIMITS: Final = KeyspaceLimits()

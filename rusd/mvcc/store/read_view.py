@@ -122,7 +122,8 @@ class CurrentView(ReadView):
         return self.keyspace_state.cached_range(self.start, count, max_bytes)
 
     def fill_cache(self, encoded_kvs: list[bytes]) -> None:
-        # Do not use `self.content`: if a snapshot has replaced it, another thread is freeing it.
+        # Use the keyspace's current state, not `self.keyspace_state`: if a snapshot has replaced
+        # that one, another thread is freeing it.
         keyspace_state = self._keyspace.state
         if keyspace_state.revision == self._revision and not keyspace_state.pending.changed_keys:
             keyspace_state.cache_range(self.start, encoded_kvs)
@@ -132,8 +133,10 @@ class CurrentView(ReadView):
         return self.keyspace_state.keys[first : first + self.count]
 
     def _live_bounds(self) -> tuple[bytes, bytes | None]:
-        """Returns the range from the first live key to the last. A scan of more would pass over
-        RocksDB's tombstones, of which a queue has thousands before its head.
+        """Narrows the view's range to its first and last live key.
+
+        A wider scan would step over RocksDB's tombstones, of which a range that is used as a queue
+        has thousands before its first key.
         """
         if not self.count or self.keyspace_state.pending.changed_keys:
             return self.start, self.end
@@ -148,7 +151,7 @@ class CurrentView(ReadView):
         return index_row_batches(self.keyspace_state, self._keys())
 
     def stored_row_batches(self) -> Iterator[list[Row]]:
-        """Like `row_batches`, but reads only as far as it is iterated, and with small values."""
+        """Like `row_batches`, but scans the `latest` table lazily, so rows include small values."""
         backend = self.keyspace_state.backend
         self._events = backend.events.snapshot()
         if self.count <= 1:
@@ -225,7 +228,8 @@ def keys_only_kv(key: bytes, value: bytes) -> bytes:
     """Encodes the KeyValue of `key` for a `keys_only` range. Only the packed metadata at the start
     of `value` is used.
     """
-    # Compiled, this is three times as fast as unpacking the record for `encode_kv`.
+    # Encode by hand: in compiled code, that is three times as fast as unpacking the metadata and
+    # calling `encode_kv`.
     body = b"\x0a%b%b\x10%b\x18%b\x20%b" % (
         varint(len(key)),
         key,
@@ -298,7 +302,8 @@ def _fill_keys_only_cache(
             key = next(keys)
             meta = next(metas)
             encoded_kv = keys_only_kv(key, meta)
-            # The key may have changed since the read began.
+            # Cache the KeyValue only if it is still current: the key may have changed since the
+            # read began.
             if keyspace_state.index.get(key) == meta:
                 keyspace_state.cache_keys_only(key, encoded_kv)
         yield encoded_kv
@@ -353,7 +358,8 @@ class _PinnedView(ReadView):
         return batches_of(self._rows())
 
     def _rows(self) -> Iterator[Row]:
-        # It stays between the first live key and the last: see `CurrentView._live_bounds`.
+        # Scan only from the first live key to the last, so as not to step over the RocksDB
+        # tombstones around them (see `CurrentView._live_bounds`).
         for number in range(self.count):
             if number:
                 self._latest.next()
@@ -376,7 +382,7 @@ def without_value(encoded_kv: bytes) -> bytes:
 
 def kv_value(encoded_kv: bytes) -> bytes:
     """Returns the value of an encoded KeyValue."""
-    # Compiled, this is several times as fast as `decode_kv`.
+    # Walk the fields by hand: in compiled code, that is several times as fast as `decode_kv`.
     _, position = varint_at(encoded_kv, 1)
     while position < len(encoded_kv):
         tag = encoded_kv[position]

@@ -166,7 +166,8 @@ class KeyspaceRepair:
                 self._losses.append(f"key {quote_key(key)}: its value of revision {revision}")
         if self._has_lost_events or self._has_lost_metadata:
             self._drop_history()
-        self._write(None, [(TOTALS_ROW, None)])  # they count the lost keys too
+        # Delete the stored totals. They still count the lost keys, so verification would fail.
+        self._write(None, [(TOTALS_ROW, None)])
         return sum(1 for _ in scan(tables.latest, b"", None))
 
     def _drop_history(self) -> None:
@@ -250,13 +251,15 @@ class KeyspaceRepair:
         """Returns the row of the `latest` table for the put at `position`."""
         item = (get(self._tables.events, position) or b"")[REVISION_BYTES:]
         kv = decode_kv(item)
-        # A restored key may name a lease that is gone. It then has none.
+        # A key that was restored from a snapshot may name a lease that no longer exists. Such a key
+        # is kept without a lease.
         lease = 0 if is_lease_gone(kv.lease) else kv.lease
         return pack_meta(position, item, kv.create_revision, kv.version, lease) + item
 
     def _reconcile_with_events(self, is_lease_gone: Callable[[int], bool]) -> None:
-        """Handles rows that were lost without a failed checksum. The totals tell whether those of
-        the `latest` table are among them.
+        """Repairs and reports keys whose rows were lost although no checksum failed.
+
+        The stored totals show whether the `latest` table is among the tables that lost rows.
         """
         tables = self._tables
         row = get(tables.state, TOTALS_ROW)
@@ -289,10 +292,14 @@ class KeyspaceRepair:
         """
         may_be_compacted = self._has_lost_metadata or _main_revision(position) <= compacted
         if may_be_compacted and self._events_reader.is_unverified(position):
-            return True  # compaction may have removed it, together with the key's later deletion
+            # A compaction may have removed this event, together with the key's later delete. So the
+            # key may have been deleted, and no trace of that remains.
+            return True
         if not any(gap.last > position for gap in self._events_reader.gaps):
             return False
-        # Each replaced event has a row in `history`, unless a large delete replaced it.
+        # A later event may be lost. If one replaced this version, it left a row in `history`, or
+        # else it is part of a large delete's tombstone block. Look for either, or for a gap that
+        # hides it.
         later_rows = [
             (history_row(section, key, position + b"\0"), history_row(section, key, b"\xff"))
             for section in HISTORY_SECTIONS

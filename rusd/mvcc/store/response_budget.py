@@ -97,13 +97,14 @@ class ResponseBudget:
         if len(part) > self.remaining_bytes:
             raise ResponseTooLargeError
         self.remaining_bytes -= len(part)
-        # Safety: many responses of one entry could together exhaust the memory.
+        # Safety: charge the log entry too, or its many responses could together exhaust the memory.
         self._entry_remaining_bytes -= len(part)
         return part
 
     def _drop(self, error: Exception) -> None:
         self._is_building = False
-        # Not refunded, or each of an entry's requests could read this much in vain.
+        # Charge the entry for the dropped response's whole allowance. Otherwise each of the entry's
+        # requests could read that many bytes, only to drop them.
         self._entry_remaining_bytes -= self.remaining_bytes
         if not isinstance(error, ResponseTooLargeError):
             self.read_error = error

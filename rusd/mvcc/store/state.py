@@ -212,7 +212,8 @@ class KeyspaceState:
         """
         encoded_kv = self.get_cached(key)
         if encoded_kv is None and (meta := self.index.get(key)) is not None:
-            # Also for small values: unlike those of `latest`, this table's files rarely overlap.
+            # Read even a small value from the events table, although `latest` has a copy. The
+            # events table's SST files rarely overlap, so a lookup has fewer files to check.
             event = self.disk.get(self.backend.events, meta[:REVISION_BYTES])
             encoded_kv = self._read_copy(key, meta) if event is None else event[REVISION_BYTES:]
             self._cache_kv(key, encoded_kv)
@@ -222,7 +223,9 @@ class KeyspaceState:
         """Returns a key's encoded KeyValue, or None if it is not cached or not live."""
         encoded_kv = self.young_cache.get(key)
         if encoded_kv is None:
-            encoded_kv = self.old_cache.get(key)  # a delete evicts from both generations
+            # The old generation never holds a deleted key, because a delete evicts from both
+            # generations.
+            encoded_kv = self.old_cache.get(key)
             if encoded_kv is not None:
                 self._cache_kv(key, encoded_kv)
         return encoded_kv
@@ -243,7 +246,7 @@ class KeyspaceState:
     def cache_event(self, key: bytes, row: bytes, event: bytes) -> None:
         """Caches `event`, read earlier from the events table's `row`, unless `key` has changed."""
         meta = self.index.get(key)
-        # Safety: the key may have changed since the prefetch read it.
+        # Safety: the key may have changed since the prefetch, and a stale value must not be cached.
         if meta is not None and meta.startswith(row):
             self._cache_kv(key, event[REVISION_BYTES:])
 
@@ -303,7 +306,9 @@ class KeyspaceState:
 
     def _cache_kv(self, key: bytes, encoded_kv: bytes) -> None:
         if self.pending.changed_keys and self._is_young_cache_full():
-            return  # it cannot rotate now, and a transaction may read any number of values
+            # Skip caching. The generations cannot rotate while writes are pending, so a transaction
+            # that reads many values would grow the cache without bound.
+            return
         self.young_cache[key] = encoded_kv
         self.young_cache_bytes += len(key) + len(encoded_kv)
         self.rotate_cache()
@@ -368,7 +373,8 @@ class KeyspaceState:
             else:
                 index.shard(key)[key] = row[:KEY_META_BYTES]
         if has_bulk_delete:
-            # `bulk_delete` may have been interrupted while it changed the list.
+            # Rebuild the sorted keys from the index: `bulk_delete` may have been interrupted while
+            # it changed them.
             self.keys = SortedKeys(index)
             return
         for key in changed:

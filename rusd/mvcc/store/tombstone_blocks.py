@@ -114,7 +114,7 @@ def decode_block(value: bytes) -> TombstoneBlock:
 
 def scan_events(table: Rdict, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
     """Iterates over the rows in [start, end) of the events table, expanding tombstone blocks."""
-    # Not a generator function: the scan must see the table as of this call.
+    # Open the scan here, not lazily in a generator: it must see the table as of this call.
     return expand_blocks(scan(table, start, end), start)
 
 

@@ -1,4 +1,24 @@
-"""The order in which unsynced watchers catch up."""
+"""Decides in which order unsynced watchers catch up.
+
+Many watchers can be behind at once, for example when clients reconnect. Serving the oldest revision
+first is efficient: those watchers advance until they meet the others, and then share each read of
+the history. But a watcher that has missed only a few revisions would wait for all long catch-ups.
+
+So the queue alternates between two policies, and divides the time between them. The oldest revision
+gets three quarters, with its streams in round-robin order. The shortest catch-up gets one quarter.
+The length of a catch-up is the number of missed revisions times the number of the stream's unsynced
+watchers, so a stream with thousands of watchers cannot pass for short.
+
+Example, with the store at revision 10,000:
+
+    stream  watchers  next revision  length of the catch-up
+    A       1         1,001          9,000 * 1 = 9,000
+    B       1         9,801          200 * 1 = 200
+    C       500       9,901          100 * 500 = 50,000
+
+A is the oldest. B is the shortest, although C has missed fewer revisions. After a turn of 1 ms for
+B, A is served for 3 ms before the shortest catch-up gets its next turn.
+"""
 
 from collections import OrderedDict
 from collections.abc import Callable
@@ -14,12 +34,7 @@ _MAX_CANDIDATES: Final = 4000
 
 
 class CatchUpQueue(Generic[S, W]):
-    """Watchers (`W`) by their next revision and their stream (`S`).
-
-    Serving the oldest first makes watchers meet, so that they share each read of the history. A
-    quarter of the time goes to the shortest catch-up instead, so that long ones do not delay it.
-    Its length is the number of missed revisions, times the stream's unsynced watchers.
-    """
+    """The unsynced watchers (`W`), grouped by their stream (`S`) and their next revision."""
 
     def __init__(
         self, is_congested: Callable[[S], bool], count_unsynced: Callable[[S], int]
@@ -100,7 +115,8 @@ class CatchUpQueue(Generic[S, W]):
                     shortest = revision, stream
                     min_length = length
                 candidates += 1
-                # The remaining ones have missed at least as many revisions.
+                # Stop if no remaining candidate can be shorter: each has missed at least as many
+                # revisions as this one.
                 if min_length <= missed or candidates == _MAX_CANDIDATES:
                     return shortest
         assert shortest is not None
@@ -110,7 +126,9 @@ class CatchUpQueue(Generic[S, W]):
         """Records how long it took to serve the watchers of the last `take`."""
         self._balance_s += 3 * duration_s if self._is_shortest_next else -duration_s
         if len(self._due) <= 1:
-            self._balance_s = 0.0  # there is only the oldest revision
+            # With at most one revision due, the two policies do not compete, so neither builds up
+            # credit.
+            self._balance_s = 0.0
         if self._balance_s:
             self._is_shortest_next = self._balance_s < 0
         else:

@@ -1,19 +1,33 @@
 """Delivers events to watchers: each gets every event in its range exactly once, in revision order.
 
+Watchers start at different revisions, and their clients read at different speeds. A slow watcher
+must not delay the others or the writes, and the member cannot buffer events for it without bound.
+
 Changes arrive in batches, normally the transactions of one applied entry. As in etcd, a watcher
 that has seen every batch is *synced*, and gets each new batch right after it is applied. A watcher
 that starts at an earlier revision, or whose stream is congested, is *unsynced*. It catches up batch
-by batch whenever its stream is writable.
+by batch whenever its stream is writable, in the order that `CatchUpQueue` chooses.
 
 A *broadcast* is the delivery of one batch to all synced watchers. With many watchers it takes
 several time slices, with other work in between. Transactions applied meanwhile are queued and form
 the next batch. So when writes arrive faster than they can be delivered individually, each watcher
-gets fewer and larger messages. The next batch waits for the broadcast, so watchers that would
-exceed its `_EncodingBudget` become unsynced instead.
+gets fewer and larger messages. The next batch waits for the broadcast, so watchers whose events
+would exceed the broadcast's `_EncodingBudget` become unsynced instead.
 
 A watcher uses memory only for its own state. Its undelivered events stay in the backend. So
 physical compaction waits a while for the watchers that keep up (`WatchHub.needs_events_up_to`), and
 a watcher that has been synced is canceled only once its events are really gone.
+
+Example: watchers A and B are synced at revision 100, on separate streams. Every write below is in
+their range.
+
+1. Revision 101 is broadcast. A gets it, but B's stream is congested. B becomes unsynced, with
+   `next_revision` 101.
+2. Revisions 102 to 150 are broadcast to A alone. Nothing is queued for B.
+3. B's client reads again, and its stream calls `WatchHub.on_writable`. B gets revisions 101 to 150
+   from `EventHistory`, which has them in its cache or reads them from the backend.
+4. B's `next_revision` is now 151, beyond the last broadcast, so B is synced again. The broadcast of
+   revision 151 reaches both watchers.
 """
 
 import asyncio
@@ -56,9 +70,11 @@ _MAX_GROUP_LOOKUPS: Final = 2000
 Beyond it, every watched range is checked instead, which can be done incrementally.
 """
 _DRAIN_TIMEOUT_S: Final = 2.0
-"""Compaction stops waiting for a watcher whose stream is congested this long after the watcher was
-last synced, and after the catch-up first congested it. One large response congests any stream for a
-while. The memory budget takes 15 s to find a client slow, which would outlast a `Compact` call.
+"""How long physical compaction waits for a watcher on a congested stream.
+
+This much time must have passed both since the watcher was last synced, and since the catch-up first
+congested its stream. It is not zero, because one large response congests any stream for a while.
+The memory budget's own test for slow clients takes 15 s, which would outlast a `Compact` call.
 """
 
 _MAX_MULTICAST_BYTES: Final = 1024
@@ -136,7 +152,7 @@ class Watcher:
     progress_notify: bool = False
     synced: bool = False
     unsynced_at: float | None = None
-    """When it last fell behind, in monotonic seconds. None if it has never been synced before."""
+    """When a synced watcher last fell behind, in monotonic seconds. None if it never has."""
     sent_since_progress: bool = False
     """Whether the watcher was sent events since the last progress notification."""
 
@@ -161,7 +177,10 @@ class _EncodingBudget:
         self._spent_by_stream: dict[WatchSink, int] = {}
 
     def allows(self, sink: WatchSink, size: int) -> bool:
-        """Returns whether `size` more bytes may be encoded for `sink`. The first always may."""
+        """Returns whether `size` more bytes may be encoded for `sink`.
+
+        The broadcast's first encoding is always allowed.
+        """
         if self._spent_bytes + size <= self._max_bytes:
             return True
         spent = self._spent_by_stream
@@ -276,14 +295,18 @@ class WatchHub:
         return oldest_revision(undispatched) - 1 if undispatched else self._keyspace.revision
 
     def needs_events_up_to(self, revision: int) -> bool:
-        """Returns whether an up-to-date watcher has yet to get an event up to `revision`. Those
-        of a stuck stream do not count, nor do those that are catching up for the first time.
+        """Returns whether a watcher that keeps up has yet to get an event up to `revision`.
+
+        Physical compaction waits while this is true. Watchers on a stuck stream do not count, nor
+        do those that are catching up for the first time.
         """
         if self.synced_revision < revision:
             return True
         stuck_before = self._now() - _DRAIN_TIMEOUT_S
         for sink, watchers in self._unsynced.items():
-            # Between its water marks, a stream is neither congested nor reported as writable.
+            # A stream whose buffer has drained below the high-water mark, but not to the low one,
+            # is no longer `congested` and yet has not called `on_writable`. It gets no events, so
+            # count it as congested, or compaction would wait for it.
             is_congested = sink.congested or self._catch_up_queue.awaits_writable(sink)
             is_draining = self._congested_by_catch_up_at.get(sink, stuck_before) > stuck_before
             is_stuck = is_congested and not is_draining and not sink.awaits_memory
@@ -364,7 +387,9 @@ class WatchHub:
             self._queued_txns = []
             self._queued_bytes = 0
             self._event_history.clear()
-            self._notify_broadcast_waiters()  # the awaited broadcast may never start
+            # The queued transactions were just dropped, so the broadcast that these streams await
+            # may never start.
+            self._notify_broadcast_waiters()
 
     def on_writable(self, sink: WatchSink) -> None:
         """Resumes sending missed events to the unsynced watchers of the watch stream `sink`, whose
@@ -382,9 +407,12 @@ class WatchHub:
         """
         waiters = self._broadcast_waiters
         self._broadcast_waiters = {}
-        self.notify()  # the snapshot may have interrupted an entry
+        # The snapshot may have interrupted a partly applied log entry, whose transactions have not
+        # been passed to the watchers yet.
+        self.notify()
         while self._broadcast is not None or self._queued_txns:
-            # The new backend may no longer have these events.
+            # Finish all pending broadcasts now, without yielding: the snapshot's backend may no
+            # longer have their events.
             if self._broadcast is not None:
                 run_to_completion(self._broadcast)
             self._broadcast_queued()
@@ -394,7 +422,7 @@ class WatchHub:
         self._broadcast_waiters = waiters
         self._notify_broadcast_waiters()
 
-    # Synced watchers.
+    # Broadcasting new events to the synced watchers.
 
     def notify(self) -> None:
         """Sends the events of the transactions applied since the last call to the synced watchers.
@@ -413,7 +441,9 @@ class WatchHub:
             return
         self._queued_txns += transactions
         for _, changes in transactions:
-            if isinstance(changes, list):  # very large transactions stay in the backend
+            # Only changes in a list take memory. Those of very large transactions stay in the
+            # backend.
+            if isinstance(changes, list):
                 self._queued_bytes += sum(
                     CHANGE_OVERHEAD_BYTES + len(key) + len(event) for key, event, _ in changes
                 )
@@ -440,9 +470,11 @@ class WatchHub:
                 return
             delivery = self._deliver(batch, groups)
         else:
-            # Until this batch is loaded, unsynced watchers read its events from the backend.
+            # The batch's events are not all in memory, so the cache of recent events would have a
+            # gap. Clear the cache, so that unsynced watchers read from the backend meanwhile.
             self._event_history.clear()
-            # Safety: watchers must read discarded events from the disk, or they would miss them.
+            # Safety: discarded changes cannot be broadcast. All watchers must become unsynced and
+            # read them from the backend, or they would miss these events.
             if any(changes is DISCARDED_CHANGES for _, changes in transactions):
                 delivery = self._mark_all_unsynced(oldest_revision(transactions))
             else:
@@ -534,7 +566,8 @@ class WatchHub:
         If encoding them would delay all other watchers, it returns none, and these become unsynced.
         """
         yield from batch.index_by_key()
-        # A change that the filter excludes takes time too.
+        # Charge for every change in the range, because even one that the filter excludes takes
+        # time.
         cost = batch.count_changes(event_filter) * CHANGE_OVERHEAD_BYTES
         if not cost:
             return []
@@ -555,7 +588,10 @@ class WatchHub:
         delivered = 0
         for watcher in watchers:
             if watcher.next_revision > batch.first_revision:
-                self._mark_unsynced(batch.first_revision, [watcher])  # it needs its own encoding
+                # The watcher starts after the batch's first revision, so the shared chunks may hold
+                # events that it must not get. If it needs part of the batch, it catches up
+                # separately.
+                self._mark_unsynced(batch.first_revision, [watcher])
                 continue
             sink = watcher.sink
             for chunk in chunks:
@@ -650,7 +686,8 @@ class WatchHub:
                 found.update(dict.fromkeys(groups))
                 lookups += 1 + len(groups)
                 if lookups > max_lookups:
-                    # From here on it is cheaper to check every group incrementally.
+                    # The lookups have become too costly for one step. Return all groups instead,
+                    # which the broadcast checks incrementally.
                     return list(self._groups.values())
         return found
 
@@ -676,7 +713,7 @@ class WatchHub:
                 del self._groups[event_filter.start, event_filter.end]
                 self._groups_by_range.remove(event_filter.start, event_filter.end)
 
-    # Unsynced watchers.
+    # Catching up the unsynced watchers.
 
     def _add_unsynced(self, watcher: Watcher) -> None:
         sink = watcher.sink
@@ -732,7 +769,8 @@ class WatchHub:
         try:
             if pending and revision <= self._dispatched_revision:
                 batch = yield from self._event_history.batch_at(revision, self._dispatched_revision)
-                # Any other batch would move the watchers backwards, or past their events.
+                # A batch that does not contain `revision` would make the watchers repeat or skip
+                # events.
                 assert batch.first_revision <= revision <= batch.last_revision
                 if len(watchers) > 1:
                     yield from batch.index_by_key()
@@ -745,7 +783,9 @@ class WatchHub:
                     else:
                         watcher.next_revision = batch.last_revision + 1
                     self._requeue(pending.popleft())
-        except Exception as error:  # whatever the cause, the watcher must not stay silent
+        except Exception as error:
+            # Whatever the error, cancel the watcher that hit it. Otherwise its client would wait
+            # for events that never come.
             if isinstance(error, BackendError):
                 keyspace.report_read_error(error)
             else:
@@ -783,7 +823,7 @@ class WatchHub:
         watcher.next_revision = last_revision + 1
 
     def _requeue(self, watcher: Watcher) -> None:
-        """Returns a watcher that was taken from the queue to it, unless it has caught up."""
+        """Requeues a watcher after its turn, or makes it synced if it has caught up."""
         if watcher.next_revision <= self._dispatched_revision:
             self._catch_up_queue.add(watcher.sink, watcher.next_revision, watcher)
         elif watcher.next_revision != _REMOVED_REVISION:
@@ -794,5 +834,6 @@ class WatchHub:
         """Removes an unsynced watcher. Its client is told before any progress notification."""
         if watcher.next_revision != _REMOVED_REVISION:
             report()
-        if watcher.next_revision != _REMOVED_REVISION:  # unless that has closed its stream
+        # Check again: the report may have closed the stream, which removes all its watchers.
+        if watcher.next_revision != _REMOVED_REVISION:
             self.remove(watcher)

@@ -145,7 +145,7 @@ class EventBatch:
         self._single_event_with_prev_kv: list[EventChunk] | None = None
 
     def index_by_key(self) -> Steps[None]:
-        """Indexes the batch's changes, unless that is done."""
+        """Builds the index of the batch's changes by key, unless it exists already."""
         if self._key_index is None:
             self._key_index = yield from _index_by_key(self.transactions)
 
@@ -173,7 +173,8 @@ class EventBatch:
         if chunks is None:
             chunks = yield from self._build_chunks(event_filter, since)
             size = CHANGE_OVERHEAD_BYTES + sum(len(chunk.events) for chunk in chunks)
-            size += len(event_filter.start) + len(event_filter.end or b"")  # the key is kept too
+            # The cache key keeps the filter's range in memory even after its watcher is gone.
+            size += len(event_filter.start) + len(event_filter.end or b"")
             if size <= self._cache_budget_bytes:
                 self._chunk_cache[cache_key] = chunks
                 self._cache_budget_bytes -= size
@@ -230,7 +231,8 @@ class EventBatch:
                 ):
                     raise EventsTooLargeError(chunks)
                 if number >= fetched_end and self._keyspace.disk.is_slow:
-                    # The sizes of the previous values are known only afterwards.
+                    # Choose how many previous values to prefetch. Their sizes are unknown until
+                    # they are read, so estimate them from this event and the earlier ones.
                     mean_bytes = max(len(event), prev_kv_bytes // (number + 1))
                     count = min(MAX_FETCHED_BYTES // mean_bytes + 1, MAX_FETCHED_ROWS)
                     fetched_end = number + count
@@ -320,8 +322,9 @@ class EventHistory:
     def add(self, batch: EventBatch) -> None:
         """Caches the transactions of a newly applied batch."""
         if batch.first_revision != self._next_revision:
-            # There were no watchers for a while. The last batch may predate that gap, if the last
-            # watcher was removed while the batch was being loaded.
+            # The cache must not have a gap, which arises while there are no watchers. It was
+            # cleared when the last watcher left, but a batch that was still being loaded then may
+            # have been added afterwards.
             self.clear()
         self._next_revision = batch.last_revision + 1
         # A very large batch is not cached; it is read from the backend on demand.
@@ -360,8 +363,9 @@ class EventHistory:
         self._recent_bytes += batch.size_bytes
 
     def has_events_from(self, revision: int) -> bool:
-        """Returns whether all events from `revision` on are still cached or stored. They may be,
-        although it is compacted.
+        """Returns whether all events from `revision` on are still cached or stored.
+
+        That can be true of a compacted revision, because physical compaction follows later.
         """
         state = self._keyspace.state
         if revision <= state.imported_revision:
@@ -401,7 +405,8 @@ class EventHistory:
         else:
             loaded = yield from self._load_batch(revision, last)
         self._loaded_batches.appendleft(loaded)
-        # A batch never splits a transaction, so their number alone bounds nothing.
+        # Limit the loaded batches by bytes as well as by number: a batch never splits a
+        # transaction, so it can be of any size.
         older_bytes = sum([each.size_bytes for each in self._loaded_batches]) - loaded.size_bytes
         while (
             len(self._loaded_batches) > _MAX_LOADED_BATCHES
@@ -453,7 +458,8 @@ def _with_prev_kv(keyspace: Keyspace, event: bytes, replaced: bytes, revision: i
             return event
         if replaced[:8] != own_revision:
             return event + b"\x1a" + row[REVISION_BYTES + 1 :]
-        # Nested transactions may put a key and delete it again: go back past both changes.
+        # The replaced version is from this same transaction, as when nested transactions put a key
+        # and delete it again. Follow the chain back to the version before the transaction.
         replaced = row[:REVISION_BYTES]
     return event
 
