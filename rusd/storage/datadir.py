@@ -144,7 +144,8 @@ def restrict_permissions(data_dir: Path, log: Logger) -> None:
             "the data",
         )
     for path in (data_dir / "member", *(data_dir / "member").rglob("*")):
-        with suppress(OSError):  # another user's file, or a dangling symbolic link
+        # Skip what cannot be changed, such as another user's file or a dangling symbolic link.
+        with suppress(OSError):
             mode = stat.S_IMODE(path.stat().st_mode)
             if mode & _NON_OWNER_PERMISSIONS:
                 path.chmod(mode & ~_NON_OWNER_PERMISSIONS)

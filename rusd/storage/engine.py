@@ -134,20 +134,24 @@ class Engine:
         options.create_missing_column_families(True)  # noqa: FBT003
         # After a crash, all column families must be at the same applied index.
         options.set_atomic_flush(True)
-        # Closing the last iterator over replaced files would otherwise delete them on the loop.
+        # Delete obsolete files on a background thread. Otherwise closing the last iterator over
+        # replaced files would delete them on the event loop.
         options.set_avoid_unnecessary_blocking_io(True)
         options.set_max_manifest_file_size(_MAX_MANIFEST_BYTES)
         options.set_keep_log_file_num(2)
         options.set_max_log_file_size(8 * _MIB)
         options.set_stats_dump_period_sec(0)
         options.set_max_open_files(max_database_files())
-        # With the default of 64 shards, some overflow long before that limit is reached.
+        # RocksDB divides the limit on open files among the shards of its table cache. With the
+        # default of 64 shards, some are full, and close files, long before the limit is reached.
         options.set_table_cache_num_shard_bits(1)
         families = {name: _column_family_options(cache, arena_block_bytes) for name in KEY_TABLES}
-        # New history rows are short and spread over the whole key range. Leveled compaction would
-        # merge each MiB of them with 64 MiB, which cost more CPU time than the rest of a put.
+        # Use universal compaction for the history table, whose new rows are short and spread over
+        # the whole key range. Leveled compaction would merge each MiB of them with 64 MiB, which
+        # cost more CPU time than the rest of a put.
         families[HISTORY_TABLE].set_compaction_style(DBCompactionStyle.universal())
-        # Range reads scan these tables and step over each tombstone, so runs of them must go soon.
+        # Range reads scan these tables and step over each RocksDB tombstone. So compact a file soon
+        # if any 2000 consecutive rows in it include 1000 tombstones.
         for name in (LATEST_TABLE, HISTORY_TABLE):
             families[name].add_compact_on_deletion_collector_factory(2000, 1000, 0)
         # Events are looked up only if they exist, so the last level's Bloom filters would just
@@ -179,7 +183,8 @@ class Engine:
         path = self.path
         errors = db.property_int_value(_BACKGROUND_ERRORS_PROPERTY)
         db.compact_range(_KEY_AFTER_STATE_ROWS, None, self._non_exclusive_compaction)
-        # `compact_range` reports no errors. After a new one, it may have flushed nothing.
+        # `compact_range` reports no errors. If RocksDB has counted a new background error, the call
+        # may have flushed nothing, so flush again in a way that does report failure.
         if db.property_int_value(_BACKGROUND_ERRORS_PROPERTY) != self._errors_at_last_flush.get(
             path, 0
         ):
@@ -198,7 +203,8 @@ class Engine:
         tables = self.tables
         files = sorted(tables.state.live_files(), key=itemgetter("level", "start_key"))
         for table in self._value_tables():
-            # `live_files` lists all column families, and does not say which has a file.
+            # `live_files` lists the files of all column families, without saying which family a
+            # file belongs to. So take this family's file numbers from its text listing.
             listing = table.property_value("rocksdb.sstables") or ""
             names = {f"/{int(each):06}.sst" for each in re.findall(r"^ (\d+):", listing, re.M)}
             own = [file for file in files if file["level"] and file["name"] in names]
@@ -233,19 +239,22 @@ class Engine:
         Rows that a running read can still see are dropped after it ends. Blocks; call it on a
         worker thread. Raises OSError if a file could not be written.
         """
-        # Where space matters, rows that a read has pinned must not stay for a day. A database that
-        # is still small is defragmented automatically, and keeps the delay for when it has grown.
+        # Turn off the delay of last-level compactions. Otherwise deleted rows that a running read
+        # still pins would take up space for another day. The exception is a small database with a
+        # large quota: it is defragmented after every compaction, and needs the delay once it has
+        # grown.
         if self._bottommost_delay_s and (self.is_small or self.disk_size() > SMALL_DATABASE_BYTES):
-            with suppress(Exception):  # a full disk must not prevent the defragmentation
+            # Setting an option makes RocksDB write a file, which may fail on a full disk.
+            # Defragment anyway.
+            with suppress(Exception):
                 self._set_bottommost_delay(0)
         db = self._db
         path = self.path
         errors = db.property_int_value(_BACKGROUND_ERRORS_PROPERTY)
         for table in self._column_families():
             table.compact_range(None, None)
-        if (
-            db.property_int_value(_BACKGROUND_ERRORS_PROPERTY) != errors
-        ):  # `compact_range` reports no error
+        # `compact_range` reports no errors, so RocksDB's error count is the only sign of a failure.
+        if db.property_int_value(_BACKGROUND_ERRORS_PROPERTY) != errors:
             raise OSError(
                 f"the database in {path} could not be defragmented: check the free disk space, "
                 "and see the file LOG in that directory for the cause"
@@ -318,7 +327,8 @@ class Engine:
 
     def _size_with_memtables(self, files_property: str) -> int:
         """Returns the sum of an SST file size property and the memtables' size, in bytes."""
-        # A flush that ended between the two reads would be counted in neither.
+        # A flush that ends between the next two reads moves bytes from the memtables to the files,
+        # and neither read counts them. So read both again if the file size has changed.
         file_bytes = self._sum_property(files_property)
         memtable_bytes = self._sum_property("rocksdb.cur-size-all-mem-tables")
         if self._sum_property(files_property) != file_bytes:
@@ -332,7 +342,8 @@ class Engine:
         return min(
             self.size(),
             self._sum_property("rocksdb.estimate-live-data-size")
-            # RocksDB's estimate omits level-0 files whose key range overlaps that of newer ones.
+            # Add the level-0 files, because RocksDB's estimate omits those whose key range overlaps
+            # that of newer ones.
             + sum(map(_level0_bytes, self._counted_tables()))
             + self._sum_property("rocksdb.cur-size-all-mem-tables"),
         )
@@ -350,7 +361,8 @@ class Engine:
         except OSError:
             self._db.cancel_all_background(wait=True)
         for table in self._column_families():
-            with suppress(Exception):  # the table is closed even if that flush fails
+            # `close` flushes the table once more, and closes it even if that flush raises an error.
+            with suppress(Exception):
                 table.close()
 
     def _sum_property(self, name: str) -> int:
@@ -412,7 +424,9 @@ def _current_manifest(directory: Path) -> tuple[str, int]:
     """Returns the file name and the size of a database's current MANIFEST."""
     missing = None
     while (name := (directory / _CURRENT_FILE).read_text(errors="replace").strip()) != missing:
-        with suppress(FileNotFoundError):  # RocksDB has switched to a new MANIFEST
+        # The file is missing if RocksDB has just switched to a new MANIFEST. Then read CURRENT
+        # again.
+        with suppress(FileNotFoundError):
             return name, (directory / name).stat().st_size
         missing = name
     raise OSError(f"{directory / _CURRENT_FILE} names {name!r}, which does not exist")
@@ -488,7 +502,8 @@ def _open_db_read_only(path: Path, options: Options) -> Iterator[Rdict]:
         with _translated_errors(f"the database in {path} cannot be opened"):
             db = Rdict(str(path), options, families, AccessType.read_only())
     except OSError as error:
-        if "Column family not found" in str(error):  # rocksdict has no error classes
+        # rocksdict has no error classes, so only the message identifies a missing column family.
+        if "Column family not found" in str(error):
             raise IncompleteDatabaseError(str(error)) from None
         raise
     try:
@@ -506,7 +521,9 @@ def destroy_database(path: Path) -> bool:
     """Deletes a database unless it is open in this process. Returns whether it is gone."""
     try:
         Rdict.destroy(str(path))
-    except Exception:  # rocksdict has no error classes
+    except Exception:
+        # RocksDB rejects the call if the database is open, and rocksdict has no specific error
+        # class for that. So check whether the directory is gone.
         return not exists(path)
     return True
 
@@ -528,7 +545,8 @@ def _column_family_options(cache: Cache, arena_block_bytes: int = 0) -> Options:
     options.set_arena_block_size(arena_block_bytes)
     options.set_max_write_buffer_number(16)
     options.set_target_file_size_base(_SST_FILE_BYTES)
-    options.set_target_file_size_multiplier(2)  # per level, so that a large database has few files
+    # Double the file size at each level, so that a large database has few files.
+    options.set_target_file_size_multiplier(2)
     options.set_max_bytes_for_level_base(_L1_TARGET_BYTES)
     options.set_level_zero_file_num_compaction_trigger(_L0_COMPACTION_TRIGGER)
     options.set_max_compaction_bytes(25 * _SST_FILE_BYTES)  # RocksDB's default for this file size
@@ -542,7 +560,9 @@ def _column_family_options(cache: Cache, arena_block_bytes: int = 0) -> Options:
     blocks.set_block_cache(cache)
     blocks.set_block_size(8 * 1024)
     blocks.set_bloom_filter(bits_per_key=10, block_based=False)
-    blocks.set_format_version(5)  # the previous release must read these files (decision 0092)
+    # Pin the SST format version: after a rollback, the previous release of rusd must be able to
+    # read these files (decision 0092).
+    blocks.set_format_version(5)
     blocks.set_cache_index_and_filter_blocks(True)
     options.set_block_based_table_factory(blocks)
     return options

@@ -112,7 +112,8 @@ def reject_overlooked_etcd_data(data_dir: Path, volume: Path) -> None:
             if not has_files or exists(directory / _FORMAT_FILE):
                 continue
         except PermissionError:
-            if directory.name != "data":  # such as lost+found
+            # Other unreadable directories, such as lost+found, are normal on a volume.
+            if directory.name != "data":
                 continue
             raise EtcdDataError(directory, "presumably: this user may not read it") from None
         if directory != data_dir:

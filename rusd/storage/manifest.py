@@ -131,7 +131,8 @@ class _FileSet:
                 while fields.read_varint() != _END_OF_FILE_FIELDS:
                     fields.read_bytes()
             elif tag == _VersionEditTag.DELETED_FILE:
-                fields.read_varint()  # its level
+                # Skip the deleted file's level. Its number alone identifies it.
+                fields.read_varint()
                 self._pending_changes.append((fields.read_varint(), None))
             elif tag == _VersionEditTag.FAMILY:
                 family = fields.read_varint()
@@ -150,7 +151,8 @@ class _FileSet:
                 raise OSError(f"the MANIFEST has a field with the unsupported tag {tag}")
         if name is not None:
             self._tables[family] = name
-        # After the deletions: a file that moves to another level is deleted and added.
+        # Queue the additions after the deletions. A record that moves a file to another level both
+        # deletes and adds it, and the file must end up live.
         for file in added:
             self._pending_changes.append(
                 (file[0], LiveFile(file[0], self._tables[family], *file[1:]))

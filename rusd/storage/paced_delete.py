@@ -33,11 +33,13 @@ def remove_in_steps(path: Path, is_urgent: Callable[[], bool]) -> None:
     """
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_NOFOLLOW)
-    except OSError:  # a file that cannot be truncated can still be unlinked
+    except OSError:
+        # Without write access the file cannot be truncated in steps, but it can still be unlinked.
         descriptor = None
     try:
         path.unlink()
-        # A crash must not leave a truncated file under its name.
+        # Make the unlink durable before truncating, or a crash could leave a truncated file under
+        # its old name.
         sync_directory(path.parent)
         if descriptor is not None:
             _truncate_in_steps(descriptor, is_urgent)
@@ -66,7 +68,9 @@ def release_table_files(checkpoint: Path) -> None:
 
 def _truncate_in_steps(descriptor: int, is_urgent: Callable[[], bool]) -> None:
     status = os.fstat(descriptor)
-    if status.st_nlink:  # the file has another hard link, for example from `cp -l`
+    # If the file has another hard link, for example from `cp -l`, truncating it would destroy that
+    # copy too.
+    if status.st_nlink:
         return
     for size in range(status.st_size - _STEP_BYTES, 0, -_STEP_BYTES):
         if is_urgent():
@@ -74,6 +78,7 @@ def _truncate_in_steps(descriptor: int, is_urgent: Callable[[], bool]) -> None:
         started_at = monotonic()
         try:
             os.ftruncate(descriptor, size)
-        except OSError:  # this can fail on a full disk; closing the file also frees it
+        except OSError:
+            # Truncating can fail on a full disk. Closing the file then frees the rest at once.
             return
         sleep(min(monotonic() - started_at, _MAX_PAUSE_S))

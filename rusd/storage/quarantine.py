@@ -108,7 +108,7 @@ def finish_interrupted_quarantine(data_dir: Path, wal: str) -> None:
     """Moves the rest of the WAL in --wal-dir (`wal`) to quarantine, if its database is already
     there. Raises OSError.
     """
-    # Safety: a WAL that still has its database is in use.
+    # Safety: if the member still has its database, the WAL is in use and must not be moved.
     if not has_database_directory(data_dir / "member"):
         for quarantine_dir in _quarantine_dirs(data_dir):
             # Safety: another database's WAL must not be moved.
@@ -142,7 +142,7 @@ def blocking_quarantine_dir(data_dir: Path, now: float) -> Path | None:
     directory if there are three or more. This way, a disk that keeps corrupting data gets noticed
     and does not fill up with copies. `now` is a Unix time in seconds.
     """
-    # An empty one is from a crash before anything was moved.
+    # Ignore empty quarantine directories, which a crash leaves if nothing had been moved yet.
     quarantine_dirs = [each for each in _quarantine_dirs(data_dir) if list_directory(each)]
     yesterday = time.strftime(
         _QUARANTINE_NAME_FORMAT, time.gmtime(now - _MIN_QUARANTINE_INTERVAL_S)
@@ -150,7 +150,8 @@ def blocking_quarantine_dir(data_dir: Path, now: float) -> Path | None:
     for quarantine_dir in quarantine_dirs:
         if quarantine_dir.name > yesterday and not exists(quarantine_dir / _DIVERGED_FILE):
             return quarantine_dir
-    # Safety: repeated quarantines would fill the disk.
+    # Safety: limit the number of quarantine directories, or repeated quarantines would fill the
+    # disk.
     return quarantine_dirs[0] if len(quarantine_dirs) >= _MAX_QUARANTINE_DIRS else None
 
 

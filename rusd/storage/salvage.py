@@ -100,7 +100,9 @@ class SalvageReader:
         """Yields the newest readable version of each row, in key order. `advance` reports progress:
         it is called with the size in bytes of each block that was read.
         """
-        runs: list[list[_FileScan]] = []  # files that do not overlap are opened one at a time
+        # Group the files into runs whose key ranges do not overlap. The merge below then needs only
+        # one open file per run.
+        runs: list[list[_FileScan]] = []
         for scan in sorted(self._scans, key=lambda scan: scan.file.first_key):
             run = next((run for run in runs if run[-1].file.last_key < scan.file.first_key), None)
             if run is None:
@@ -199,7 +201,9 @@ class SalvageReader:
                 self.errors.append(str(error))
                 is_in_gap = True
                 continue
-            if is_in_gap:  # it may end with a newer version of this block's first key
+            # The gap includes this intact block's first key, because the corrupt block before it
+            # may end with a newer version of that key.
+            if is_in_gap:
                 self.gaps.append(
                     UnreadableRange(
                         _first_uncovered_key(table, scan), _block_keys(table, handle)[0], file
@@ -276,7 +280,9 @@ def _blocks_without_index(table: SstFile, file: LiveFile) -> Iterator[SstBlockHa
     """
     offset = 0
     last = file.first_key
-    with suppress(BackendError, IndexError):  # the filter follows them: it has no entries
+    # The filter block follows the data blocks. It has no entries, so parsing it may raise an error,
+    # which ends the search.
+    with suppress(BackendError, IndexError):
         while handle := table.find_block(offset, _MAX_BLOCK_BYTES):
             keys = [last, *_block_keys(table, handle), file.last_key]
             if len(keys) < 3 or keys != sorted(keys):

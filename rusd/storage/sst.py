@@ -94,7 +94,8 @@ class SstFile:
         position = 0
         end = _entries_end(index)
         while position < end:
-            # Each index entry is a restart point: it shares no prefix with the one before.
+            # Each index entry is a restart point: its key shares no prefix with the previous one.
+            # So skip the first byte, the length of the shared prefix, which is always 0.
             length, position = varint_at(index, position + 1)
             key = index[position : position + length]
             handle, position = _handle_at(index, position + length)
@@ -154,7 +155,8 @@ class SstFile:
         return self._buffer[start : start + size]
 
     def _read_ahead(self, offset: int, size: int) -> bytes:
-        # The second attempt avoids a bad sector in a later block.
+        # If the large read fails, read only the requested bytes: the bad sector may be in a later
+        # block.
         for attempt in (max(size, _READAHEAD_BYTES), size):
             try:
                 data = os.pread(self._descriptor, attempt, offset)

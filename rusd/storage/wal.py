@@ -259,7 +259,8 @@ class Wal:
 
         Do not append to the WAL while iterating. Raises CorruptWalError and OSError.
         """
-        # A crash in a truncation can leave a new segment without entries, which ends the log early.
+        # Ignore spans beyond `last_index`. If a crash interrupts the replacement of entries, it can
+        # leave a new segment without entries, which ends the log before those spans.
         spans = [span for span in self._spans if span.first_index <= self.last_index]
         for position, span in enumerate(spans):
             is_last = position == len(spans) - 1
@@ -281,7 +282,9 @@ class Wal:
         size = 0
         for span in spans[position:]:
             if span.first_index > last or size >= self._limits.read_bytes:
-                last = min(last, span.first_index - 1)  # any later ones were replaced
+                # Entries from this span's first index on were not read. Any that the earlier spans
+                # hold have been replaced, so leave them out.
+                last = min(last, span.first_index - 1)
                 break
             size += span.end - span.start
             _replay_span(span, entries)
@@ -336,7 +339,8 @@ class Wal:
             self._pending_hard_state = hard_state
             parts += _hard_state_record(hard_state)
         if self._pending_bytes > _AUTO_SYNC_BYTES:
-            with suppress(WalDiskFullError):  # the frame stays pending until the next sync
+            # On a full disk the records stay buffered, and the caller's own `sync` tries again.
+            with suppress(WalDiskFullError):
                 self.sync()
 
     def sync(self) -> None:
@@ -547,10 +551,13 @@ class Wal:
 
     def _reopen_last_segment(self) -> None:
         """Opens the last segment for appending."""
-        sync_directory(self.directory)  # a killed process may have only renamed it
+        # A killed process may have renamed the segment without syncing the directory, so its name
+        # may not be durable yet.
+        sync_directory(self.directory)
         self._fd = os.open(self._segments[-1].path, os.O_WRONLY)
-        # Any data after the last valid frame is a torn frame. Replace it with zeros, durably:
-        # `_is_torn` would take its remains around a second torn frame for corruption.
+        # Any data after the last valid frame is a torn frame. Replace it with zeros, durably. If a
+        # later write were torn too, `_is_torn` would otherwise take the remains of the first for
+        # corruption.
         os.ftruncate(self._fd, self._offset)
         syscalls.allocate(self._fd, self._limits.segment_bytes)
         if self._offset:
@@ -657,8 +664,9 @@ def read_past_corruption(directory: Path, first: int) -> ReadableWal:
                 while entries and next(reversed(entries)) >= entry.index:
                     entries.popitem()
                 if log.has_corrupt_tail:
-                    # A lost frame may have replaced uncommitted entries. Those with the term of
-                    # a later entry are from the same leader's log, so they are still valid.
+                    # The corrupt frame that was skipped may have replaced uncommitted entries, so
+                    # drop those. Entries with this entry's term come from the same leader's log, so
+                    # they are still valid.
                     for earlier in list(entries.values()):
                         if earlier.index > log.commit and earlier.term != entry.term:
                             del entries[earlier.index]
@@ -673,7 +681,8 @@ def read_past_corruption(directory: Path, first: int) -> ReadableWal:
                 log.last_index = _SNAPSHOT_RECORD.unpack(body)[0]
                 log.has_corrupt_tail = False
         if not log.has_corrupt_tail:
-            # A commit index past the end does not describe these entries.
+            # Ignore a commit index beyond the last entry read so far: it does not prove that these
+            # entries are the committed ones.
             log.commit = commit if commit <= log.last_index else log.commit
     return log
 
@@ -758,7 +767,8 @@ def check_continuity(directory: Path, applied: int | None) -> None:
         reason = f"entries between the database and the log are missing ({advice})"
         raise CorruptWalError(segments[0].path, 0, reason)
     for previous, segment in pairwise(segments):
-        # Safety: its entries would be applied to a state that they have never followed.
+        # Safety: a segment from another copy of the member would apply its entries to a state that
+        # they never followed.
         if _link_to(previous.path, int(segment.link[:8], 16)) != segment.link:
             reason = f"a segment does not continue the previous one ({advice})"
             raise CorruptWalError(segment.path, 0, reason)
@@ -807,7 +817,8 @@ def _encode_frame(segment: _Segment, offset: int, records: bytes) -> bytes:
         _MAGIC,
         zlib.crc32(records, segment.records_salt),
         _HEADER_CRC.size + len(records),
-        # The sectors before these are not zero: they have the magic or the first record's kind.
+        # Only the sectors that start within the records can be all zeros. An earlier sector of the
+        # frame holds the magic or the first record's kind.
         _count_zero_sectors(records, offset + _RECORDS_OFFSET),
     )
     return header + _header_crc(segment, offset, header) + records
@@ -959,7 +970,8 @@ def _declared_end(segment: _Segment, data: bytes, offset: int, base: int = 0) ->
     if not data.startswith(_header_crc(segment, base + offset, header), header_end):
         return None
     length: int = _FRAME_HEADER.unpack(header)[2]
-    # Safety: zeros and erased flash (0xFF) each match their checksum under one salt.
+    # Safety: a header of zeros, or of erased flash (0xFF), matches its checksum if the salt happens
+    # to have one particular value. Its impossible length gives it away.
     if not _HEADER_CRC.size < length <= _MAX_FRAME_BYTES:
         return None
     return header_end + length
@@ -992,7 +1004,9 @@ def _is_torn(segment: _Segment, data: bytes, offset: int) -> bool:
     """
     # Safety: truncating a durable frame would lose acknowledged writes.
     if offset == 0 or _find_frame(segment, data, offset) >= 0:
-        return False  # it was durable, by invariant 5 or 4
+        # The frame was durable, so it is corrupt and not torn: it is either a segment's first frame
+        # (invariant 5), or a later frame follows it (invariant 4).
+        return False
     written = len(data.rstrip(b"\0"))
     end = _declared_end(segment, data, offset)
     if end is not None:
@@ -1000,7 +1014,8 @@ def _is_torn(segment: _Segment, data: bytes, offset: int) -> bool:
         return written <= end and (
             end > len(data) or _count_zero_sectors(data[offset:end], offset) > zero_sectors
         )
-    # The length is unknown, so all that can be checked is that a part of the header is unwritten.
+    # The header is invalid, so the frame's length is unknown. The frame counts as torn only if a
+    # part of the header was never written.
     boundary = offset - offset % _SECTOR_BYTES + _SECTOR_BYTES
     in_first_sector = data[offset : min(boundary, written)]
     if not any(in_first_sector):

@@ -69,7 +69,8 @@ def reject_mixture(data_dir: Path, wal_dir: Path) -> None:
     """
     member_dir = data_dir / "member"
     ids = read_paired_ids(member_dir) | read_wal_ids(wal_dir)
-    # Safety: one directory's entries would be applied to another's database.
+    # Safety: with mixed files, one data directory's WAL entries would be applied to another's
+    # database.
     if len(ids) > 1:
         raise OSError(
             f"{member_dir} and the WAL in {wal_dir} have files of different data directories (IDs "
@@ -95,12 +96,14 @@ def pair_wal(
     """
     paired = min(read_paired_ids(member_dir), default="")
     found = min(read_wal_ids(wal_dir), default="")
-    # A new WAL gets a new ID, so that the one that it replaces is rejected if it reappears.
+    # Keep the recorded ID unless a new WAL is about to be created. A new WAL gets a new ID, so that
+    # the old WAL is rejected if it reappears.
     if paired and (found or not (is_new or replaces_lost_wal)):
         return paired
     wal_id = found if found and not is_new else random_bytes(WAL_ID_BYTES).hex()
     if wal_id != found:
-        # Safety: an unused WAL may be that of a restored database whose disk is not mounted yet.
+        # Safety: an unused WAL may belong to a restored database whose disk is not mounted yet.
+        # With the new ID, that database rejects the WAL instead of replaying this one's entries.
         change_wal_id(wal_dir, wal_id)
     for path in list_directory(member_dir, f"*{_ID_SUFFIX}"):
         path.unlink()
