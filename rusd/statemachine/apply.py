@@ -247,7 +247,8 @@ class Applier:
         membership: Membership,
         on_internal_error: InternalErrorCallback,
     ) -> None:
-        # Final because other components keep references: a snapshot is installed in place.
+        # These attributes are Final because other components keep references to them. Installing a
+        # snapshot must therefore change the objects in place.
         self.keyspace: Final = keyspace
         self.lessor: Final = lessor
         self.membership: Final = membership
@@ -284,8 +285,9 @@ class Applier:
         `REPORTED_KINDS`, and with MEMBER, the `MemberChange` and None after a membership change.
         """
         self.on_lease_deletion: list[Callable[[LeaseDeletion], None]] = []
-        """Called for the keys of a lease that ends. None may raise: only this member would undo
-        the request.
+        """Called with the keys that are deleted because their lease expired or was revoked.
+
+        A callback must not raise, because only this member would then undo the request.
         """
         self.handlers: dict[int, RequestHandler] = {
             RequestKind.PUT: partial(txn.put, keyspace),
@@ -376,8 +378,9 @@ class Applier:
         requests = context.requests
         responses = self.keyspace.responses
         if keys := self._uncached_keys(context):
-            # Only here may the local cache decide to yield. Between requests, it would decide when
-            # the batch is written, and `_undo_request` could not repeat that.
+            # Prefetch only before the first request. The cache differs between members, so between
+            # requests it would decide when the batch is written, and `_undo_request` could not
+            # repeat that.
             for wait in load_values(self.keyspace, keys):
                 if self.keyspace.has_unwritten_changes:
                     self._write_partial_entry(context.log_index, context.applied_count)
@@ -410,14 +413,18 @@ class Applier:
         if context.is_timed:
             context.request_times.append(self.keyspace.now())
         if (read_error := responses.read_error) is not None:
-            # Not undone: the other members did not run this read, and have applied its request.
+            # A read for a response has failed. Its request is not undone, because the other members
+            # did not run this read and have applied the request.
             if _is_local_error(read_error):
                 raise read_error
             self._report_internal_error(read_error, RequestKind.BATCH, b"")
         self.finish_entry(context.term, context.log_index, context.data)
 
     def _yield_if_write_stalled(self) -> Steps[None]:
-        """Ends the step, so that `Replica` waits before the next write. Nothing may be pending."""
+        """Yields if RocksDB stalls writes, so that `Replica` waits before the next one.
+
+        There must be no unwritten changes.
+        """
         if self.keyspace.backend.is_write_stalled():
             yield None
 
@@ -431,7 +438,9 @@ class Applier:
                         reads.add(request.parsed)
                 elif request.kind == _TXN_KIND:
                     reads.add_serialized_txn(request.message)
-        except Exception:  # a request that hits a bug fails when it is applied
+        except Exception:
+            # Prefetching is optional. A request that hits a bug here fails properly when it is
+            # applied.
             return []
         return reads.keys
 
@@ -491,7 +500,8 @@ class Applier:
             with suppress(*REQUEST_ERRORS):
                 outcome = self.handlers[request.kind](_parsed(request))
                 assert isinstance(outcome, tuple), "it was applied at once to the same state"
-        # The requests after a failed IDENTITY still belong to its user, not to the previous one.
+        # Recompute the user in case the failed request was an IDENTITY record. The requests after
+        # it must still run as the user that it names, not as the previous one.
         self.current_identity = _identity_after(requests, request_index + 1)
         # Write now, so that another failure in this entry does not apply these requests again.
         self._write_partial_entry(context.log_index, request_index + 1)
@@ -558,7 +568,9 @@ class Applier:
         for callback in self.on_administrative_change:
             try:
                 callback(kind, request, user)
-            except Exception as error:  # it must not undo the request on this member alone
+            except Exception as error:
+                # Only report a callback's error. Raising it would undo the request on this member
+                # alone.
                 self.on_internal_error(error, RequestKind.BATCH, b"")
 
     def _set_identity(self, identity: AuthIdentity | None) -> WriteResult:
@@ -577,10 +589,13 @@ class Applier:
     def _txn_from_reserve(self, request: ParsedTxn) -> WriteResult:
         if self.authorizer.store.enabled:
             try:
-                # Safety: the reserve must not bypass the permissions.
+                # Safety: check permissions here, because writes from the NOSPACE reserve do not go
+                # through the handlers that normally check them.
                 self.authorizer.check_txn(self.current_identity, request)
             except (PermissionDeniedError, UserEmptyError):
-                raise NoSpaceError from None  # as in etcd, whether or not the key exists
+                # As in etcd, a caller without permission gets the alarm's error. The error thus
+                # does not reveal whether the key exists.
+                raise NoSpaceError from None
         return self.reserve.apply(request)
 
     def _compact(self, request: CompactionRequest) -> WriteResult:
@@ -616,7 +631,8 @@ class Applier:
         return self._delete_lease(lease, is_expiry=True)
 
     def _delete_lease(self, lease: Lease, *, is_expiry: bool) -> WriteOutcome:
-        # Safety: a replay after a crash must split the entry into the same batches.
+        # Safety: a replay after a crash must split the entry into the same write batches. So only
+        # the number of the lease's keys decides whether a bulk delete removes them.
         if len(lease.keys) > self.keyspace.limits.rules.max_small_request_keys:
             return self._delete_large_lease(lease, is_expiry=is_expiry)
         if lease.keys and not self.keyspace.has_room_for(len(lease.keys)):
@@ -656,7 +672,9 @@ class Applier:
                 and checkpoint.ID in self.lessor
                 and checkpoint.grant_index != self.lessor.get(checkpoint.ID).grant_index
             ):
-                continue  # it was meant for a revoked lease, whose ID has been granted again
+                # The checkpoint was meant for a revoked lease whose ID has been granted again, so
+                # it must not shorten the new lease.
+                continue
             self.lessor.checkpoint(checkpoint.ID, checkpoint.remaining_TTL)
             self._store_lease(checkpoint.ID)
         return self.keyspace.revision, b""

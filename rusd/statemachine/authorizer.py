@@ -107,7 +107,7 @@ class Authorizer:
             if lease:
                 self._check_lease_keys(identity, lease)
 
-    # Leases.
+    # Permission checks for leases, which depend on the keys attached to them.
 
     def check_lease_write(self, identity: AuthIdentity | None, lease: int) -> None:
         """Requires write permission on all of a lease's keys, in order to revoke or renew it.

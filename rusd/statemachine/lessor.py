@@ -69,13 +69,16 @@ class LeaseExpireRequest(NamedTuple):
 
 
 class LeaseWriteCheck:
-    """A cached result: a set of permitted keys covers all of a lease's keys but the unchecked."""
+    """Caches that a user's permissions cover all keys of a lease, except `unchecked_keys`."""
 
     __slots__ = ("permitted", "unchecked_keys")
 
     def __init__(self, permitted: IntervalSet) -> None:
         self.permitted = ref(permitted)
-        """The set never changes, so the result cannot go stale. An auth change replaces it."""
+        """A weak reference to the user's permitted key ranges.
+
+        That set is never modified, so the result cannot go stale: an auth change creates a new set.
+        """
         self.unchecked_keys: set[bytes] = set()
         """The lease's keys that were attached since the check."""
 
@@ -188,7 +191,7 @@ class Lessor:
         except KeyError:
             raise NoSuchLeaseError from None
 
-    # Changes from the log.
+    # Changes that come from the Raft log, and the undo log with which `rollback` reverts them.
 
     def grant(self, lease: int, ttl: int, log_index: int) -> None:
         """Adds a lease of `ttl` seconds, granted by the entry at `log_index`.
@@ -274,7 +277,9 @@ class Lessor:
         for function, arguments in steps:
             function(*arguments)
         for lease in self._leases.values():
-            lease.write_check = None  # undone detachments bring back keys that it has not seen
+            # Drop the cached permission check, because the rollback may have attached keys again
+            # that the check has not seen.
+            lease.write_check = None
 
     def _undo_revoke(self, lease: Lease) -> None:
         self._leases[lease.id] = lease
@@ -290,7 +295,7 @@ class Lessor:
         lease.remaining_ttl = remaining
         lease.pending_checkpoints = pending_checkpoints
 
-    # Persistence in the state table.
+    # Storing leases as rows of the state table, and loading them again.
 
     @staticmethod
     def row_name(lease: int) -> bytes:
@@ -330,7 +335,7 @@ class Lessor:
                 lease.expires_at = max(lease.expires_at, before.expires_at)
         self._rebuild_heap()
 
-    # Expiry, on this member's clock.
+    # Renewal and expiry, which use this member's clock and are not replicated.
 
     def renew(self, lease: int) -> Lease:
         """Restarts a lease's TTL. Raises NoSuchLeaseError if the lease is unknown or has expired.
@@ -447,7 +452,8 @@ class Lessor:
         added = Lease(lease, ttl, grant_index, remaining, self._now() + remaining)
         self._leases[lease] = added
         self._schedule_expiry_check(added, added.expires_at)
-        # Otherwise the heap items of leases that were revoked early would accumulate.
+        # Rebuild the heap once most of its items are stale. Otherwise the items of leases that were
+        # revoked before their expiry would accumulate.
         if len(self._expiry_heap) > 2 * len(self._leases) + _HEAP_SLACK_ITEMS:
             self._rebuild_heap()
 

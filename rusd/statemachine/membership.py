@@ -311,7 +311,8 @@ class Membership:
             urls = self.members.pop(id_).peerURLs
             self.removed.add(id_)
             row = b""
-            if change.member.peerURLs:  # it will be replaced
+            # A removal that carries peer URLs announces that a new member will replace this one.
+            if change.member.peerURLs:
                 self.awaiting_replacement[id_] = change.member
                 row = change.member.SerializeToString(deterministic=True)
             return [

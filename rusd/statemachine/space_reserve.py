@@ -96,7 +96,8 @@ class SpaceReserve:
     def release_compacted(self) -> None:
         """Refunds the history that is compacted now. Call it after each compaction."""
         keyspace = self._keyspace
-        # Safety: space is refunded only once its history has been compacted.
+        # Safety: refund nothing until a compaction reaches `_boundary`. Before that, the charged
+        # history still takes up space.
         if not self._shares or keyspace.compacted_revision < self._boundary:
             return
         is_all_compacted = keyspace.compacted_revision == keyspace.revision

@@ -86,7 +86,8 @@ def _with_passwords(newest: pb.Auth, known: pb.Auth, *, may_be_revoked: bool) ->
         merged[-1].MergeFrom(old)
         merged[-1].roles[:] = user.roles
         has_gained = ROOT in user.roles or after[user.name] - before.get(user.name, set())
-        # Safety: a password that may have been replaced must not gain permissions.
+        # Safety: the known password may since have been replaced on the source. Clear it, so that
+        # it cannot unlock permissions that the user has gained in the meantime.
         if may_be_revoked and has_gained and ROOT not in old.roles:
             merged[-1].password = b""
     return merged
@@ -214,7 +215,8 @@ class StandbyState:
         state = self.state
         operation = update.WhichOneof("operation")
         if operation in ("transition", "leases", "quota"):
-            # Safety: of an abort and a promotion, only the first may take effect.
+            # Safety: if an abort and a promotion are both proposed, only the first may take effect.
+            # The version check makes the second stale.
             is_current = update.version == state.version
         else:
             is_current = update.session == state.session
@@ -255,7 +257,7 @@ class StandbyState:
     def _store(self) -> None:
         self._keyspace.set_state_row(STATE_ROW, self.state.SerializeToString(deterministic=True))
 
-    # Transitions.
+    # Transitions between the phases of a standby or primary.
 
     def _is_allowed(self, transition: pb.Transition) -> bool:
         """Returns whether a transition keeps the data and leaves a single primary."""
@@ -263,14 +265,16 @@ class StandbyState:
         new = transition.state
         if new.phase not in _TRANSITIONS[old.phase]:
             return False
-        # Safety: at another revision, the two clusters would not have the same data.
+        # Safety: a transition that names a revision is valid only at that revision. At any other,
+        # the standby and its source would not have the same data.
         if transition.revision not in (0, self._keyspace.revision):
             return False
         if old.phase == pb.PRIMARY and new.phase == pb.SEEDING:
             # Safety: seeding would overwrite the cluster's own data.
             return self.is_pristine
         if old.phase == pb.PRIMARY and new.phase == pb.FOLLOWING:
-            # Safety: without its fence, it may have writes that the new primary lacks.
+            # Safety: a primary may become a standby only while it is fenced. Without the fence, it
+            # may have accepted writes that the new primary lacks.
             return bool(transition.revision) and new.fence in self.fences()
         if new.phase == pb.INSTALLING:
             return new.seed.staged_chunks == old.seed.staged_chunks
@@ -279,8 +283,11 @@ class StandbyState:
         if self.is_standby and new.phase == pb.PRIMARY:
             is_planned = old.phase == pb.PROMOTING and bool(transition.revision)
             if is_planned and self._alarms.active():
-                return False  # neither side would accept writes
-            # Safety: a planned promotion must not bring back replaced passwords.
+                # The source is fenced by now, and an alarm would block writes on this cluster too.
+                # Neither cluster would accept writes.
+                return False
+            # Safety: reject a planned promotion while the copied password hashes are outdated, or
+            # passwords that were replaced on the source would work again.
             if is_planned and old.outdated_passwords_revision:
                 return False
             # Safety: an incomplete copy must never become the primary.
@@ -301,12 +308,15 @@ class StandbyState:
         if is_copy and self.is_standby:
             new.source_quotas.extend(old.source_quotas)
         elif old.phase == pb.PRIMARY and new.phase == pb.FOLLOWING:
-            # The new primary has copied them, so its changes must replace them.
+            # This former primary becomes a standby. The new primary has copied its prefix quotas,
+            # so treat them as the source's from now on, which lets the source's changes replace
+            # them.
             accounts = self._keyspace.quotas.accounts
             new.source_quotas.extend([accounts[prefix].quota for prefix in sorted(accounts)])
         if (old.phase, new.phase) in _TRANSITIONS_WITHIN_SESSION:
             new.session = old.session
-            # This may have advanced since the transition was proposed.
+            # Keep the current verification state, which may have advanced since the transition was
+            # proposed.
             if old.HasField("verification"):
                 new.verification.CopyFrom(old.verification)
         if old.phase == pb.PROMOTING and new.phase != pb.PRIMARY:
@@ -336,12 +346,14 @@ class StandbyState:
         keyspace.advance_revision(revision)
         if compacted > keyspace.compacted_revision:
             self._compact(compacted)
-        # Without its journal, the archive records a gap and takes a new base backup.
+        # Clear the backup journal, because the skipped revisions have no events. The archive then
+        # records a gap and takes a new base backup.
         keyspace.clear_journal()
         self.discontinuities += 1
 
     def _disarm_fences(self) -> None:
-        # All of them at once: a standby that lost the race must not see its own as the only one.
+        # Disarm all fences in one request. If several standbys raced to fence this cluster, a loser
+        # must never see its own fence as the only one, and conclude that it has won.
         for member in self.fences():
             request = AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=member, alarm=CORRUPT)
             self._alarms.apply(request)
@@ -354,7 +366,7 @@ class StandbyState:
                 self._lessor.checkpoint(lease.id, 0)
                 self._store_lease(lease.id)
 
-    # Following.
+    # Following the source: applying its events, leases, quotas and users.
 
     def _apply_events(self, batch: pb.Events) -> WriteOutcome:
         """Applies the revisions that the keyspace lacks, up to the first that conflicts with it."""
@@ -371,7 +383,7 @@ class StandbyState:
 
     def _apply_revision(self, events: list[Event], batch: pb.Events) -> bytes:
         keyspace = self._keyspace
-        # Safety: events of another history would corrupt the copy.
+        # Safety: events that do not continue this keyspace's history would corrupt the copy.
         if conflict := find_conflict(keyspace, events):
             return pb.UpdateResult(conflict=conflict).SerializeToString()
         for event in events:
@@ -410,16 +422,21 @@ class StandbyState:
         for lease in sorted(leases.ttls):
             self._set_lease(lease, leases.ttls[lease])
         for lease in leases.removed:
-            # Safety: only the source's events delete keys.
+            # Safety: revoke only a lease without keys. On a standby, only the source's events may
+            # delete keys.
             if lease in self._lessor and not self._lessor.get(lease).keys:
                 self._lessor.revoke(lease)
                 self._store_lease(lease)
 
     def _extend_unchecked_leases(self, leases: pb.Leases) -> None:
-        """Corrects TTLs after a promotion. None is lowered: a renewal may have promised it."""
+        """Corrects lease TTLs after a promotion.
+
+        No TTL is lowered, because a renewal may have promised it to a client.
+        """
         for lease, ttl in sorted(leases.ttls.items()):
             own = self._lessor.get(lease) if lease in self._lessor else None
-            # Safety: a lease that was granted since may reuse the ID, and none is shortened.
+            # Safety: skip a lease that was granted after `unchecked_leases_index`, because it only
+            # reuses the ID. Never shorten a TTL, which a renewal may have promised to a client.
             if own and own.grant_index <= self.state.unchecked_leases_index and own.ttl < ttl:
                 self._set_lease(lease, ttl)
 
@@ -460,7 +477,8 @@ class StandbyState:
         own = pb.Auth(
             enabled=store.enabled, revision=store.revision, users=users_before, roles=roles_before
         )
-        # Enabling auth is the only change that does not raise its revision.
+        # Enabling auth is the only change that does not raise the auth revision, so `enabled`
+        # breaks a tie.
         newest = max(own, auth, key=lambda each: (each.revision, each.enabled))
         hashes = own
         hashes_revision = state.outdated_passwords_revision or own.revision
@@ -470,7 +488,8 @@ class StandbyState:
         if newest is own and hashes is own:
             return
         is_complete = hashes_revision == newest.revision
-        # A single change cannot both replace a password and grant a permission.
+        # If the hashes lag by only one auth revision, an old password cannot gain a permission: a
+        # single change cannot both replace a password and grant one.
         may_be_revoked = newest.revision > hashes_revision + 1
         users = (
             hashes.users
@@ -482,7 +501,7 @@ class StandbyState:
         state.outdated_passwords_revision = 0 if is_complete else hashes_revision
         self._store()
 
-    # Seeding.
+    # Seeding: staging the source's snapshot in chunks, and then installing the chunks.
 
     def _stage_chunk(self, chunk: pb.StagedChunk) -> None:
         seed = self.state.seed
