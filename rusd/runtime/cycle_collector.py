@@ -1,6 +1,7 @@
-"""Runs Python's garbage collector by time and by memory (decision 0022).
+"""Runs Python's garbage collector based on time and on memory use (decision 0022).
 
-Its own thresholds count objects, so a few cycles that hold large requests would never reach them.
+The collector's own thresholds count objects, so a few cycles that hold large requests would never
+reach them.
 """
 
 import gc
@@ -22,9 +23,11 @@ class CycleCollector:
         """The resident memory after the last full collection."""
 
     def collect(self) -> None:
-        """Collects the objects that were created since the previous call, which takes no longer
-        with many keys. Collects all objects if, since the last full collection, the process has
-        doubled or has used half of its remaining memory.
+        """Runs a garbage collection: normally of young objects only, sometimes of all.
+
+        Collecting the objects created since the previous call takes no longer with many keys. All
+        objects are collected if, since the last full collection, the process has doubled in size or
+        has used half of its remaining memory.
         """
         plan = plan_memory()
         free_bytes = max(plan.total_bytes - self._live_bytes, plan.min_share_bytes)
@@ -32,5 +35,7 @@ class CycleCollector:
             gc.collect(0)
             return
         if gc.collect():
-            trim_heap(0)  # or the freed memory would count as live
+            # Return the freed memory to the operating system, or the next line would count it as
+            # live.
+            trim_heap(0)
         self._live_bytes = self._measure_bytes()

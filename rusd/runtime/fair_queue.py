@@ -1,11 +1,19 @@
 """A queue that serves users equally, and each user's connections equally (decision 0022).
 
+In a first-in, first-out queue, a client that sends many or costly requests delays everyone else.
+Equal shares per connection are not enough, because a client can open more connections.
+
 This is hierarchical start-time fair queuing (Goyal, Vin and Cheng, SIGCOMM 1996): the next item
 comes from the flow that was charged least. Costs are in seconds, and may be charged after the work.
 
 The queue is a tree: the root, its users, and their connections. Each node has a virtual time, which
 follows the charges of the children that it serves. A child that was idle starts near that time, so
 it cannot save up credit.
+
+Example: every item costs 1 ms. Alice keeps ten connections busy, and Bob one. Of the first 100
+items, Bob gets 50, and each of Alice's connections gets 5. Then Carol, who was idle, pushes many
+items. She starts `_IDLE_CREDIT_S` (4 ms) before the virtual time, so the next 5 items are hers, not
+the 50 that each of the others has had. After that, the three users take turns.
 """
 
 from collections import deque
@@ -42,7 +50,8 @@ class StepTimer:
         cpu_before_s = self._cpu_s
         self._cpu_s = thread_time()
         self.now = now
-        # A short step counts as it is. So does every simulated one, which takes no time.
+        # A short step cannot contain a long pause, so its elapsed time is used. That also keeps
+        # real CPU time out of simulations, where steps take no time.
         return elapsed_s if elapsed_s < _MIN_PAUSE_S else self._cpu_s - cpu_before_s
 
 
@@ -99,8 +108,9 @@ class _Share:
         return child
 
     def charge(self, key: object, cost_s: float) -> "_Share | None":
-        # Without this, an endless series of new connections would stay ahead of the old ones.
-        # It advances by less than a fair share, so it does not overtake the busy children.
+        # Advance the virtual time with every charge. Otherwise an endless series of new
+        # connections, each with its head start, would starve the old ones. The step is less than a
+        # fair share, so the virtual time does not overtake the busy children.
         self._virtual_time_s += cost_s / (2 * len(self._heap) + 2)
         child = self.children.get(key)
         if child is not None:
@@ -112,7 +122,10 @@ class _Share:
 
 
 class FairQueue(Generic[T]):
-    """Items of one flow leave in order. The caller must `charge` for each item that it pops."""
+    """A queue of items from several flows. The items of one flow leave in order.
+
+    The caller must call `charge` for each item that it pops.
+    """
 
     def __init__(self) -> None:
         self._root = _Share()

@@ -23,7 +23,8 @@ def raise_limit() -> int:
         _MACOS_MAX_FD_LIMIT if sys.platform == "darwin" and hard == resource.RLIM_INFINITY else hard
     )
     if soft != resource.RLIM_INFINITY and (target == resource.RLIM_INFINITY or soft < target):
-        with suppress(OSError, ValueError):  # then the limit stays as it is
+        # If the system rejects the higher limit, continue with the current one.
+        with suppress(OSError, ValueError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (target, hard))
     return current_fd_limit()
 

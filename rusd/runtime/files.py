@@ -1,4 +1,4 @@
-"""Queries of the file system that never take an error for a missing file.
+"""File system queries that never mistake an I/O error for a missing file.
 
 Depending on the Python version, `Path.exists`, `Path.is_dir` and `Path.glob` hide some or all
 errors. One EIO would then make a member start without its WAL or its database.

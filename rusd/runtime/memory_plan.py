@@ -23,9 +23,9 @@ class MemoryPlan:
     total_bytes: int
     pool_bytes: int
     max_share_bytes: int
-    """The most that stored data takes of the pool, and the most that transfers take."""
+    """The upper limit on the pool's share for stored data, and on its share for transfers."""
     min_share_bytes: int
-    """What watchers can always have, and so can transfers and the queue of writes."""
+    """The memory that watchers are guaranteed. Transfers and the write queue get as much."""
     value_cache_bytes: int
     block_cache_bytes: int
 
@@ -34,7 +34,7 @@ class MemoryPlan:
         return max(self.min_share_bytes, self.pool_bytes - stored_bytes - self.min_share_bytes)
 
     def transfer_bytes(self, lasting_bytes: int) -> int:
-        """Returns the size of the `MemoryBudget`, if stored data and watchers use so much."""
+        """Returns the size of the `MemoryBudget`, given the bytes of stored data and watchers."""
         return max(self.min_share_bytes, min(self.pool_bytes - lasting_bytes, self.max_share_bytes))
 
 

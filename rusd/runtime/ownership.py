@@ -18,7 +18,10 @@ RESTORE_OWNER: Final[ContextVar[tuple[int, int] | None]] = ContextVar("restore_o
 the owner of a parent directory may be a user who must not read the data.
 """
 PERMISSION_ADVICE: Final = ContextVar("permission_advice", default="")
-"""What to add to a denied permission. The image sets it, because it chooses the user."""
+"""Advice to append to a "permission denied" error.
+
+The container image sets it, because the image chooses the user that rusd runs as.
+"""
 
 
 def permission_advice(error: BaseException | None) -> str:

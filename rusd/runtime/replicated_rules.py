@@ -1,4 +1,4 @@
-"""The constants that decide what a committed request does. They are not tuning.
+"""The constants that decide what a committed request does. They must not be tuned.
 
 Members that disagree on one of them diverge, as during a rolling upgrade, or when a new release
 replays an old log. So they belong to feature level 1, and must keep their values.
@@ -28,56 +28,75 @@ class KeyCountRules:
     """How many existing keys one request adds to a new quota's usage: a few milliseconds."""
 
 
-# Which requests are large. Only those store their deletes as tombstone blocks.
+# These limits decide which requests count as large. Only a large request stores its deletes as
+# tombstone blocks.
 
 MAX_SMALL_TXN_SCANNED_BYTES = 8 << 20
 """A transaction that compares or sorts by more stored bytes runs in steps."""
 MAX_SMALL_TXN_SCANS = 16
-"""So does one with more such operations, because each may also read the transaction's own puts."""
+"""A transaction with more compares or sorts by value runs in steps.
 
-# A transaction beyond this limit is rejected.
-
-MAX_COPIED_BYTES = 16 << 20
-"""The stored values that its puts with `ignore_value` copy. It also limits a write batch. All other
-values are part of their log entry, whose size is limited.
+Their number matters as well as their size, because each may also read the transaction's own puts.
 """
 
-# A bulk delete that is replayed after a crash must overwrite exactly the blocks that it had staged.
+# The limit on the stored values that a transaction may copy.
+
+MAX_COPIED_BYTES = 16 << 20
+"""A transaction is rejected if its puts with `ignore_value` copy more stored bytes than this.
+
+The same limit applies to a write batch. All other values are part of their log entry, whose size is
+limited anyway.
+"""
+
+# The size of tombstone blocks is a replicated rule because a bulk delete that is replayed after a
+# crash must overwrite exactly the blocks that it had staged.
 
 MAX_BLOCK_KEY_BYTES = 1 << 20
 """Approximate limit on the total size of the keys in one tombstone block."""
 
-# Leases.
+# Limits on leases.
 
 MAX_LEASE_TTL_S = 9_000_000_000
-"""As in etcd, which also checks it on apply, after permissions and alarms."""
+"""The longest TTL of a lease. etcd too checks it on apply, after permissions and alarms."""
 
-# Prefix quotas.
+# Limits on prefix quotas.
 
 MAX_QUOTAS = 256
-"""Bounds the number of metric series, and the size of a list of the quotas."""
+"""The most prefix quotas. This bounds the number of metric series and the size of their list."""
 MAX_QUOTA_PREFIX_BYTES = 256
 KEY_DELIMITER = b"/"
 """Ends a child of a quota's prefix, and each level of `RESERVE_SHARE_DEPTH`."""
 
-# The space reserve under NOSPACE.
+# The space reserve, which lets small conditional overwrites continue under the NOSPACE alarm
+# (`rusd.statemachine.space_reserve`).
 
 RESERVE_MAX_WRITE_BYTES = 4096
-"""The largest key plus value. A Kubernetes Lease has less than 1 KiB."""
+"""The largest key plus value that may use the reserve. A Kubernetes Lease is below 1 KiB."""
 RESERVE_ROW_OVERHEAD_BYTES = 128
 """What a write is charged beyond its key and value."""
 RESERVE_POOL_BYTES = 48 << 20
-"""A share may hold as much of this as stays free, so one busy prefix gets at most half."""
+"""The bytes that the reserve's shares compete for. A share is a group of key prefixes.
+
+A share may hold only as much as stays free in the pool, so one busy prefix gets at most half.
+"""
 RESERVE_GUARANTEED_SHARE_BYTES = 64 << 10
 """What a share may hold even if the pool is empty. With 256 shares, the reserve is 64 MiB."""
 RESERVE_SHARE_DEPTH = 3
-"""Keeps /registry/leases/kube-system/ apart from the nodes' leases and other resource types."""
+"""Keys are assigned to a share by this many levels of their prefix.
+
+Three levels keep /registry/leases/kube-system/ apart from the nodes' leases and from other resource
+types.
+"""
 RESERVE_MARKER_SHARE = 255
 """The share of `COMPACTION_MARKER_KEY`. All other keys are hashed to the shares below it."""
 COMPACTION_MARKER_KEY = b"compact_rev_key"
-"""kube-apiserver's marker. It may be created: a cluster can fill up before its first compaction."""
+"""The key that kube-apiserver writes before each compaction.
 
-# Standby clusters.
+Unlike other keys, it may be created from the reserve, because a cluster can fill up before its
+first compaction.
+"""
+
+# The format of the fences with which a standby cluster stops writes on its source.
 
 FENCE_RANDOM_BITS = 36
 FENCE_GENERATION_BITS = 8
@@ -88,7 +107,7 @@ source's `fence_generation`, or 0 for any generation, and by the random bits. Th
 `rusd snapshot save --fence` is the bare prefix.
 """
 
-# How much the replicated state remembers.
+# Limits on how many past records the replicated state keeps.
 
 MAX_ABORTED_FENCES = 8
 MAX_SUPERSEDED_MEMBERS = 64

@@ -21,16 +21,25 @@ from time import monotonic
 from typing import Final
 
 _REUSE_TO_DURATION_RATIO: Final = 4
-"""It covers a caller's retry, and a peer's equally slow lookup in between."""
+"""A lookup's result is reused for this many times as long as the lookup took.
+
+That covers a caller's retry, and a peer's equally slow lookup in between.
+"""
 _MAX_THREADS: Final = 128
-"""Further lookups wait for a thread. Peers and their certificates choose the names."""
+"""The most lookups that run at once. Further ones wait for a thread.
+
+There must be a limit, because peers and their certificates choose the names.
+"""
 _QUERY_TIMEOUT_S: Final = 5.0
 _REVERSE_TIMEOUT_S: Final = 6 * _QUERY_TIMEOUT_S
 """The C library's default limits: two attempts at each of three name servers."""
 _HOSTS_FILE: Final = Path("/etc/hosts")
 _NO_SUCH_HOST: Final = "no such host"
 _HOST_NAME: Final = re.compile(r"(?!((0x[0-9a-f]*|\d+)(\.|$))+$)[\w.-]+", re.IGNORECASE)
-"""The C library would cut a name at a NUL, and take "10.1" or "0xa000001" for an address."""
+"""Matches the host names that are safe to pass to the C library.
+
+The library would cut a name at a NUL, and take "10.1" or "0xa000001" for an address.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +68,9 @@ class Lookup:
     def __init__(self, query: str, result: LookupResult | None = None) -> None:
         self._query = query
         self._future: Future[LookupResult] = Future()
-        self._future.set_running_or_notify_cancel()  # so that no waiter can cancel it
+        # A running future cannot be cancelled. Otherwise one waiter that times out would cancel the
+        # lookup for all the others.
+        self._future.set_running_or_notify_cancel()
         if result is not None:
             self.finish(result)
 
@@ -99,7 +110,8 @@ class _Resolver:
             if query not in self._running:
                 if self._thread_count < _MAX_THREADS:
                     try:
-                        # Unlike an executor's thread, a daemon does not delay the process's exit.
+                        # Use a daemon thread: unlike an executor's thread, it does not delay the
+                        # process's exit while a lookup hangs.
                         threading.Thread(target=self._work, name="resolver", daemon=True).start()
                     except RuntimeError as error:
                         return Lookup(text, LookupResult(text, error=str(error)))
@@ -115,7 +127,8 @@ class _Resolver:
             started_at = monotonic()
             try:
                 result = look_up(text)
-            except Exception as error:  # whatever the cause, its waiters must get a result
+            except Exception as error:
+                # Turn any error into a result, or the lookup's waiters would wait forever.
                 result = LookupResult(text, error=str(error) or type(error).__name__)
             now = monotonic()
             with self._lock:
@@ -186,7 +199,8 @@ def _find_names(address: str) -> LookupResult:
     """Reads the hosts file and then DNS, as Go does. The C library returns only the first name, and
     a pod has one for each of its services.
     """
-    import dns.resolver  # only members with peer TLS need it
+    # dnspython is imported only here, because only members with peer TLS need reverse lookups.
+    import dns.resolver
 
     wanted = parse_ip_address(address)
     if names := [name for each, name in _read_hosts() if parse_ip_address(each) == wanted]:

@@ -17,7 +17,8 @@ def sd_notify(state: str) -> None:
     if not address:
         return
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
-        # a service manager that does not read must not block the member
+        # Send without blocking, so that a service manager that does not read its socket cannot
+        # stall the member.
         sender.setblocking(False)  # noqa: FBT003
         sender.sendto(state.encode(), socket_address(address))
 

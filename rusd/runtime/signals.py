@@ -42,7 +42,8 @@ def ignore_sighup() -> None:
             signal.signal(signal.SIGHUP, signal.SIG_IGN)
             os.kill(os.getpid(), signal.SIGTERM)
 
-    is_attached = _has_terminal() and signal.getsignal(signal.SIGHUP) != signal.SIG_IGN  # nohup
+    # If SIGHUP is already ignored, as under nohup, the member must outlive its terminal.
+    is_attached = _has_terminal() and signal.getsignal(signal.SIGHUP) != signal.SIG_IGN
     signal.signal(signal.SIGHUP, stop_if_hung_up if is_attached else signal.SIG_IGN)
 
 

@@ -1,11 +1,25 @@
 """Long work on the event loop: how it yields, how it waits, and how much time it gets.
 
-Long work is a generator, `Steps`. Yielding None lets other work run. Yielding a `Wait` suspends it
-until an event, so nothing polls. Three drivers run steps, one for each kind of caller:
+One event loop serves a member's clients and its Raft traffic. A read of a million keys that ran in
+one piece would hold up every other request, and the heartbeats too.
 
-* A callback starts a `Task`. Unlike an asyncio task, one that never yields costs no iteration.
+So long work is a generator, `Steps`. Yielding None lets other work run. Yielding a `Wait` suspends
+the generator until an event, so nothing polls. Three drivers run steps, one for each kind of
+caller:
+
+* A callback starts a `Task`. Unlike an asyncio task, a `Task` that never yields costs no event loop
+  iteration.
 * A coroutine awaits `tasks.run_steps`.
 * Code that cannot pause calls `run_to_completion`.
+
+A step lasts about `STEP_DURATION_S`, which a scan measures with a `TimeSlice`. In each event loop
+iteration, each kind of work gets a `LoopShare`: one step, plus an equal part of
+`ITERATION_BUDGET_S` if it needs more.
+
+Example: a step is 1 ms and the budget is 4 ms. While only watch events are being delivered, they
+get 1 + 4 = 5 ms per iteration. If a backlog of log entries must be applied as well, each of the two
+kinds gets 1 + 4 / 2 = 3 ms. The iteration thus grows from 5 to 6 ms, not to 10, before the loop
+reads its sockets again. A step is never interrupted, so a share can overrun by its last step.
 """
 
 import asyncio
@@ -21,13 +35,16 @@ from rusd.runtime.fair_queue import FairQueue, Flow, StepTimer
 T = TypeVar("T")
 
 Wait: TypeAlias = Callable[[Callable[[], None]], object]
-"""Is given a function that resumes the work, and has it called once, on the event loop."""
+"""A function that a generator yields in order to wait for an event.
+
+The driver calls it with a `resume` callback, which it must have called once, on the event loop.
+"""
 Steps: TypeAlias = Generator[Wait | None, None, T]
 """A long computation that returns a `T`."""
 StartOperation: TypeAlias = Callable[[Callable[..., None]], object]
 """Starts an operation, which calls the given callback once: with a result, an error or nothing."""
 
-# These two are not Final, so that tests can lower them even in a compiled module.
+# The next two constants are not Final, so that tests can lower them even in a compiled module.
 STEP_DURATION_S = 0.001
 """How long work runs between two chances to yield."""
 ITERATION_BUDGET_S = 0.004
@@ -35,7 +52,10 @@ ITERATION_BUDGET_S = 0.004
 
 
 class TimeSlice:
-    """Tells a scan when to yield. A count of rows cannot, because any row may wait for the disk."""
+    """Tells a scan when to yield, by elapsed time.
+
+    Counting rows would not work, because any row may have to wait for the disk.
+    """
 
     def __init__(self, now: Callable[[], float]) -> None:
         """`now` is a monotonic clock in seconds."""
@@ -109,8 +129,10 @@ _BUDGETS: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, _Budget]] = WeakKey
 
 
 class Scheduler:
-    """Runs the steps of `Task`s within one `LoopShare`, which users share equally, as do the
-    connections of each user. A task that is alone takes one step per iteration.
+    """Runs the steps of `Task`s within one `LoopShare` per event loop iteration.
+
+    Users share that time equally, as do the connections of each user. A task that is alone takes
+    one step per iteration.
     """
 
     def __init__(self, now: Callable[[], float] = monotonic) -> None:
@@ -183,7 +205,9 @@ class Task:
             self.is_done = True
         self._is_running = False
         if self.is_done:
-            self._steps.close()  # it may have been cancelled during this step
+            # If the task was cancelled during this step, `cancel` could not close the running
+            # generator. Close it now, so that its `finally` clauses run.
+            self._steps.close()
         else:
             (wait or self._pause)(self.run_step)
 
@@ -223,7 +247,9 @@ def wait_for(start: StartOperation) -> Steps[Any]:
         try:
             yield outcome.wait
         finally:
-            outcome.stop_waiting()  # the operation must not keep a cancelled task alive
+            # Drop the resume callback, or the pending operation would keep a cancelled task in
+            # memory.
+            outcome.stop_waiting()
     if isinstance(outcome.results[0], Exception):
         raise outcome.results.pop()
     return outcome.results.pop()

@@ -85,8 +85,8 @@ def memory_limit_bytes(
             _, controllers, path = line.split(":", 2)
             if controllers in ("", "memory"):
                 names = ["memory.limit_in_bytes"] if controllers else ["memory.max", "memory.high"]
-                # In a container, the path may be the host's. The container's cgroup is then the
-                # root, which is the last of the parents.
+                # In a container, the cgroup path may be the host's, and not exist under `mount`.
+                # The container's own limit is then at the root, which is the last of the parents.
                 own = Path(path.lstrip("/"))
                 files = [
                     mount / controllers / each / name
@@ -117,7 +117,8 @@ def trim_heap(max_resident_bytes: int) -> None:
 def _read_or_empty(path: Path) -> str:
     try:
         return path.read_text().strip()
-    except (FileNotFoundError, PermissionError):  # this system has no such file, or hides it
+    except (FileNotFoundError, PermissionError):
+        # This system has no such cgroup or /proc file, or hides it from the process.
         return ""
 
 

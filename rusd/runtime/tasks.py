@@ -25,9 +25,13 @@ class BackgroundTasks(set[asyncio.Task[None]]):
         return task
 
     def run(self, work: Callable[..., Coroutine[Any, Any, T]], *arguments: object) -> Steps[T]:
-        """Runs a coroutine function for `Steps`, and returns its result. Closing cancels it."""
+        """Runs a coroutine function from within `Steps`, and returns its result.
 
-        # A task that ended with the error would be in a cycle with the error's traceback.
+        Closing the generator cancels the coroutine.
+        """
+
+        # Pass an error to `done` instead of letting the task fail. A failed task would form a
+        # reference cycle with its error's traceback.
         async def report(done: Callable[[T | Exception], None]) -> None:
             try:
                 result = await work(*arguments)
@@ -100,7 +104,8 @@ class PeriodicTask:
         return self._pending is not None
 
     def _tick(self) -> None:
-        # Scheduled first, so that the callback may raise an exception or call `stop`.
+        # Schedule the next call before this one runs, so that an exception does not end the series,
+        # and so that the callback can cancel the next call with `stop`.
         self._pending = asyncio.get_running_loop().call_later(self._interval_s, self._tick)
         self._callback()
 

@@ -39,7 +39,7 @@ class VersionMismatchError(Exception):
 
 def worker_command(module: str, *arguments: str) -> list[str]:
     """Returns the command line that runs `module` as a worker process of this rusd version."""
-    # -P: modules in the working directory must not be imported.
+    # -P keeps the working directory off `sys.path`, so that no file there can replace a module.
     return [sys.executable, "-P", "-m", __name__, rusd.__version__, module, *arguments]
 
 

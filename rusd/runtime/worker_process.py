@@ -30,16 +30,20 @@ class WorkerProcess:
         """Starts `module` as `python -m` does. Raises OSError."""
         self._socket, worker_end = socket.socketpair()
         with worker_end:
-            with suppress(OSError):  # the system limits the size
+            # The larger buffer is only an optimization, and the system may reject its size.
+            with suppress(OSError):
                 worker_end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _OUTPUT_BUFFER_BYTES)
             try:
-                # This is safe on any thread: no Python code runs between fork and exec.
+                # Starting the process is safe on any thread, because no Python code runs between
+                # fork and exec.
                 self._process = subprocess.Popen(
                     worker_command(module, *arguments),
                     stdin=worker_end.fileno(),
                     stdout=worker_end.fileno(),
                     stderr=subprocess.PIPE,
-                    process_group=0,  # signals from a terminal go to the member alone
+                    # In its own process group, the worker does not get a terminal's signals, such
+                    # as Ctrl-C. Only the member does.
+                    process_group=0,
                 )
             except OSError:
                 self._socket.close()
@@ -47,7 +51,9 @@ class WorkerProcess:
         self._writer: asyncio.StreamWriter | None = None
         self.failure: Final[Future[str]] = Future()
         """Resolves when the worker has exited: to the reason, or to "" if it has succeeded."""
-        self.failure.set_running_or_notify_cancel()  # so that a cancelled waiter cannot cancel it
+        # A running future cannot be cancelled. Otherwise a waiter that is cancelled would cancel
+        # `failure` for everyone.
+        self.failure.set_running_or_notify_cancel()
         Thread(target=self._wait_for_exit, name="worker-exit", daemon=True).start()
 
     @property

@@ -96,7 +96,9 @@ class Logger:
 
     def _write(self, level: str, msg: str, fields: dict[str, object]) -> None:
         frame = sys._getframe(2)
-        # A compiled function has no frame, so this may be the interpreted one that led to it.
+        # Compiled functions have no frames, so `frame` may belong to an interpreted function
+        # further up the stack. Report it as the caller only if its current line uses this log
+        # method.
         is_caller = frame.f_lineno in _lines_using_attribute(frame.f_code, level)
         filename = frame.f_code.co_filename if is_caller else ""
         self.write(level, msg, fields, filename, frame.f_lineno)
@@ -128,7 +130,7 @@ def _lines_using_attribute(code: CodeType, name: str) -> frozenset[int | None]:
     )
 
 
-# Formats of a line
+# Formatting of log lines.
 
 
 _last_second: tuple[int, str] = (0, "1970-01-01T00:00:00")
@@ -178,7 +180,9 @@ _encode_json = json.JSONEncoder(
 def _fields_to_json(fields: dict[str, object]) -> str:
     try:
         return _encode_json(fields)
-    except Exception:  # a key that is not text, NaN, a cycle, a __str__ that raises: keep the rest
+    except Exception:
+        # One field cannot be encoded: it has a key that is not text, a NaN, a cycle, or a `__str__`
+        # that raises. Replace only that field, and keep the others.
         return _encode_json({name: _encodable(value) for name, value in fields.items()})
 
 
@@ -200,7 +204,8 @@ def _json_line(level: str, ts: str, caller: str, msg: str, fields: dict[str, obj
 
 def _console_line(level: str, ts: str, caller: str, msg: str, fields: dict[str, object]) -> str:
     line = "\t".join((ts, level, caller, msg) if caller else (ts, level, msg))
-    line = line.replace("\n", "\\n").replace("\r", "\\r")  # one event, one line
+    # Escape line breaks, so that each event stays on one line of the log.
+    line = line.replace("\n", "\\n").replace("\r", "\\r")
     return f"{line}\t{_fields_to_json(fields)}\n" if fields else line + "\n"
 
 

@@ -76,7 +76,8 @@ def open_sink(name: str, rotation: RotationConfig | None) -> LogSink:
 
 
 def _open_file(path: str, mode: int) -> int:
-    # O_NONBLOCK is for paths such as /dev/stderr that lead to a pipe; files do not have it.
+    # O_NONBLOCK matters for paths such as /dev/stderr that lead to a pipe. It has no effect on a
+    # regular file.
     flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
     return os.open(path, flags, mode)
 
@@ -92,7 +93,9 @@ def _standard_stream(fd: int) -> "_StreamSink":
             flags = os.O_WRONLY | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
             return _StreamSink(os.open(f"/proc/self/fd/{fd}", flags), owns_fd=True)
     except OSError:
-        pass  # closed, no /proc, or no permission: use the shared one, with poll() before writes
+        # The descriptor is closed, /proc is missing, or permission is denied. Fall back to the
+        # shared blocking descriptor, which the sink polls before each write.
+        pass
     return _StreamSink(fd, owns_fd=False)
 
 
@@ -159,14 +162,18 @@ class _StreamSink:
         while self._backlog:
             line, reported_count = self._backlog[0]
             try:
-                if self._is_line_torn:  # or it would spoil the next line too
+                # An earlier error left half a line in the output. End that line first, or this one
+                # would be appended to it and be unreadable too.
+                if self._is_line_torn:
                     self._send(b"\n")
                     self._is_mid_line = self._is_line_torn = False
                 sent = self._send(line)
                 self._is_mid_line = not line.endswith(b"\n", 0, sent)
             except BlockingIOError:
                 return
-            except OSError:  # the reader has closed the pipe, or the disk is full
+            except OSError:
+                # The reader has closed the pipe, or the disk is full. Give up on this line, and
+                # count it for the next notice about dropped lines.
                 sent = len(line)
                 self._is_line_torn = self._is_mid_line
                 if reported_count:
@@ -216,13 +223,17 @@ class _FileSink(_StreamSink):
             fd = _open_file(self._path, mode)
         except OSError:
             if opened.st_nlink:
-                return  # the renamed file still keeps the lines
+                # The path cannot be opened, but the open file was only renamed, not deleted. Keep
+                # writing to it.
+                return
             raise
         os.close(self._fd)
         self._fd = fd
         if not exists:
             with suppress(OSError):
-                os.fchmod(fd, mode)  # the umask may have changed
+                # The new log file gets the old one's permissions, which the current umask may have
+                # reduced.
+                os.fchmod(fd, mode)
 
 
 class _RotatingFileSink(_FileSink):
@@ -234,12 +245,14 @@ class _RotatingFileSink(_FileSink):
     def __init__(self, path: str, rotation: RotationConfig) -> None:
         self._rotation = rotation
         os.makedirs(os.path.dirname(path) or ".", mode=0o755, exist_ok=True)
-        super().__init__(path, 0o600)  # as in etcd
+        # As in etcd, only the owner may read a log file that is rotated.
+        super().__init__(path, 0o600)
         self._cleanup_lock = threading.Lock()
         self._cleanup_thread: threading.Thread | None = None
 
     def write(self, line: bytes, level: str) -> None:
-        with suppress(OSError):  # keep writing to the open file
+        # If the rotation fails, keep writing to the open file instead of losing the line.
+        with suppress(OSError):
             size = os.path.getsize(self._path)
             if size and size + len(line) > self._rotation.maxsize << 20:
                 self._rotate()
@@ -259,7 +272,9 @@ class _RotatingFileSink(_FileSink):
             f"{stem}-{time.strftime('%Y-%m-%dT%H-%M-%S', timestamp)}.{millis:03d}{extension}"
         )
         if os.path.exists(rotated_path):
-            return  # rotated within this millisecond: renaming would overwrite that file
+            # The log was already rotated within this millisecond. Renaming it again would overwrite
+            # that file.
+            return
         os.rename(self._path, rotated_path)
         self._follow_path()
         self._cleanup_thread = threading.Thread(
@@ -287,15 +302,19 @@ class _RotatingFileSink(_FileSink):
                     elif self._rotation.compress and not name.endswith(".gz"):
                         _compress(path)
                 except OSError:
-                    continue  # already removed, or the disk is full: the next file may still work
+                    # The file was already removed, or the disk is full. Cleaning up the next file
+                    # may still work.
+                    continue
 
 
 def _compress(path: str) -> None:
-    import gzip  # here, because few members need them
+    # These modules are imported only here, because few members compress their logs.
+    import gzip
     import shutil
 
     part = path + ".part"
-    # The archive contains the file's name, so that gunzip can restore it.
+    # Store the log's own name in the gzip header, not the temporary one, so that gunzip can restore
+    # it.
     with open(path, "rb") as source, open(part, "wb") as file:
         os.fchmod(file.fileno(), stat.S_IMODE(os.fstat(source.fileno()).st_mode))
         with gzip.GzipFile(os.path.basename(path), "wb", fileobj=file) as target:
@@ -347,7 +366,9 @@ class _JournalSink:
             try:
                 self._socket.send(head + message + b"\n")
                 return True
-            except OSError as error:  # full, or journald is being restarted
+            except OSError as error:
+                # Drop the message if the socket's buffer is full or journald is restarting. If the
+                # message is only too long for a datagram, halve it and try again.
                 if error.errno != errno.EMSGSIZE or not message:
                     return False
                 message = message[: len(message) // 2]
