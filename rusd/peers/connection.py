@@ -153,7 +153,7 @@ class TransportContext:
     """Traffic counters by member ID."""
     scheduler: FrameScheduler = field(default_factory=FrameScheduler)
     process: int = field(default_factory=lambda: secrets.randbits(64))
-    """Tells this process from another one that runs on a copy of its disk."""
+    """A random number that tells this process from one that runs on a copy of its disk."""
 
     def build_hello(self, purpose: int, to: int) -> Hello:
         """Builds the handshake request that this member sends when it dials the member with ID
@@ -208,7 +208,7 @@ class PeerConnection(asyncio.Protocol):
         self.ping_sent_at: float | None = None
         """When the outstanding ping was sent (monotonic seconds), or None."""
 
-        # Receiving.
+        # The state of the receiving side: buffered frames, and why reading may be paused.
         self._reader = FrameReader(MAX_HELLO_BYTES)
         self._is_reading = True
         self._is_delivering = False
@@ -225,7 +225,7 @@ class PeerConnection(asyncio.Protocol):
         self._has_partial_large_message = False
         """Whether a partially received large message is counted in `_memory_budget`."""
 
-        # Sending.
+        # The state of the sending side: the queue of outgoing frames and its limits.
         self._max_frame_bytes = MAX_HELLO_BYTES
         self._send_queue: deque[bytes] = deque()
         self._queued_bytes = 0
@@ -237,7 +237,7 @@ class PeerConnection(asyncio.Protocol):
         """
         self._logged_oversized_frame = False
 
-        # Liveness. Times are event loop times.
+        # The state of `check_liveness`. All times are on the event loop's clock.
         self.sends_pings = False
         self.deadline: float | None = None
         """The event loop time at which the connection is aborted, or None. It limits how long a
@@ -259,7 +259,7 @@ class PeerConnection(asyncio.Protocol):
         ssl_object = self._transport.get_extra_info("ssl_object") if self._transport else None
         return ssl_object is not None and bool(ssl_object.getpeercert())
 
-    # --- handlers and limits -----------------------------------------------------------------
+    # Choosing the frame handler and the limits, and pausing the connection.
 
     def set_handler(
         self, handler: FrameHandler, bulk: bool = False, pings: bool = False, member: int = 0
@@ -336,7 +336,7 @@ class PeerConnection(asyncio.Protocol):
         transport.resume_reading()
         return reader, asyncio.StreamWriter(transport, protocol, reader, self._loop)
 
-    # --- sending -----------------------------------------------------------------------------
+    # Sending frames, with backpressure from the transport.
 
     def enqueue(self, *chunks: bytes) -> bool:
         """Queues a frame, given as chunks, for the next `flush`.
@@ -403,14 +403,16 @@ class PeerConnection(asyncio.Protocol):
         transport = self._transport
         return self._queued_bytes + (transport.get_write_buffer_size() if transport else 0)
 
-    # --- receiving ---------------------------------------------------------------------------
+    # Receiving frames, within the shared budgets for time and memory.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Registers the new connection and sets its socket options."""
-        # uvloop's transports have the methods of asyncio.Transport without being one.
+        # A cast is needed: uvloop's transports have the methods of asyncio.Transport, but do not
+        # inherit from it.
         opened = cast(asyncio.Transport, transport)
         if self._closing:
-            # Connecting was cancelled. uvloop never calls `connection_lost` for such a transport.
+            # The dial was cancelled while it was connecting. Do not register the connection: uvloop
+            # never calls `connection_lost` for such a transport.
             opened.abort()
             return
         self._transport = opened
@@ -451,8 +453,8 @@ class PeerConnection(asyncio.Protocol):
         time_budget = self._time_budget
         handler = None
         try:
-            # A new handler gets the frames after the hello immediately, unless it has a different
-            # time budget.
+            # Loop because the handshake replaces the handler. The new handler gets the frames that
+            # follow the hello immediately, unless it must wait for a different time budget.
             while (
                 self._is_delivering
                 and handler is not self._handler
@@ -479,7 +481,9 @@ class PeerConnection(asyncio.Protocol):
         if not self._is_delivering:
             return
         if self._write_paused and self._is_inbound:
-            self._set_reading(reading=False)  # `resume_writing` continues
+            # The peer is not reading our responses, so stop reading its requests. `resume_writing`
+            # resumes reading once the responses have drained.
+            self._set_reading(reading=False)
             return
         if self._reader.is_ready:
             self._is_throttled = True
@@ -550,7 +554,7 @@ class PeerConnection(asyncio.Protocol):
         self._handler = _NULL_HANDLER
         handler.on_connection_lost(self, self._close_reason)
 
-    # --- closing -----------------------------------------------------------------------------
+    # Closing the connection, gracefully or at once.
 
     def close(self, reason: str) -> None:
         """Closes the connection once its buffer has been sent, or after `_LINGER_S` at the
@@ -585,7 +589,7 @@ class PeerConnection(asyncio.Protocol):
             self._transport.abort()
             self.connection_lost(None)
 
-    # --- health ------------------------------------------------------------------------------
+    # Liveness checks: read and write timeouts, and pings.
 
     def reset_timeouts(self, now: float) -> None:
         """Restarts the read and write timeouts from `now`. Used when the preceding silence was not
@@ -605,14 +609,17 @@ class PeerConnection(asyncio.Protocol):
                 self.abort("handshake timed out")
             return
         if not self._is_reading:
-            self._last_received_at = now  # the silence is not the peer's fault: reading is paused
+            # This member has paused reading, so the silence must not count towards the read
+            # timeout.
+            self._last_received_at = now
         unsent = self.unsent_bytes
         sent = self._bytes_written + self._queued_bytes - unsent
         made_progress = sent > self._sent_bytes_at_last_check
         if made_progress or not unsent:
             self._last_write_progress_at = now
         if made_progress and self._unsent_bytes_at_last_check:
-            # The last ping was queued behind these bytes, so its pong cannot be expected yet.
+            # The peer is still draining a backlog. The last ping was queued behind those bytes, so
+            # its pong cannot be expected yet: restart the read timeout.
             self._last_received_at = now
         self._sent_bytes_at_last_check = sent
         self._unsent_bytes_at_last_check = unsent
@@ -643,8 +650,8 @@ def _set_socket_options(transport: asyncio.Transport) -> None:
         return
     options = {socket.TCP_NODELAY: 1}
     if hasattr(socket, "TCP_NOTSENT_LOWAT"):
-        # Data in the kernel's buffer can no longer be dropped or overtaken, so keep that buffer
-        # small: 240 kB instead of 4 MB.
+        # Data in the kernel's send buffer can no longer be dropped or overtaken by newer messages,
+        # so keep that buffer small: 240 kB instead of 4 MB.
         options[socket.TCP_NOTSENT_LOWAT] = _NOTSENT_LOWAT_BYTES
     for option, value in options.items():
         with contextlib.suppress(OSError):

@@ -182,7 +182,8 @@ class PeerAcceptor:
 
         for (member, _), link in list(self.links.items()):
             if has_left(member):
-                # A removed member learns of its removal when it connects again.
+                # Only close the connection. A removed member learns of its removal from the
+                # rejected handshake when it connects again.
                 link.connection.close("no longer a cluster member")
             elif member in members and member not in previous:
                 self._apply_limits(link)
@@ -209,7 +210,7 @@ class PeerAcceptor:
             task.cancel()
         await asyncio.gather(*running, return_exceptions=True)
 
-    # --- handshake ---------------------------------------------------------------------------
+    # The handshake: validating a new connection's hello, and accepting or rejecting it.
 
     def handle_frames(self, connection: PeerConnection, frames: FrameIterator) -> None:
         """Reads the handshake request, which is a new connection's first frame, and accepts or
@@ -229,7 +230,8 @@ class PeerAcceptor:
         """Logs a connection that closed before its handshake completed."""
         if connection in self._pending_handshakes:
             del self._pending_handshakes[connection]
-            # Log at most once a minute per host.
+            # Log at most once a minute per host, so that repeated failed connections cannot flood
+            # the log.
             if not connection.is_reverse and self._should_log(connection.host, _current_minute()):
                 self.context.log.warn(
                     "rejected connection on peer URL", remote_addr=connection.remote, error=reason
@@ -370,7 +372,9 @@ class PeerAcceptor:
         ):
             connection.pause()
             connection.is_reverse = True
-            waiter.set_result(connection)  # if unused, it is closed at its deadline
+            # Hand the connection to `request_reverse_connection`. If its caller never uses the
+            # connection, the handshake deadline closes it.
+            waiter.set_result(connection)
             return
         self._last_logged_rejections.pop(member, None)
         if purpose not in _PERSISTENT_CONNECTION_TYPES:
@@ -427,7 +431,7 @@ class PeerAcceptor:
             del self._last_logged_rejections[next(iter(self._last_logged_rejections))]
         return True
 
-    # --- open connections --------------------------------------------------------------------
+    # Tracking the accepted connections and byte streams until they close.
 
     def _on_link_lost(self, link: InboundLink, reason: str) -> None:
         """Unregisters a member's inbound CONTROL or BULK connection after it has closed."""
@@ -479,7 +483,8 @@ class PeerAcceptor:
             # Break the cycle, or only the garbage collector would free their buffers.
             if (lost := reader.exception()) is not None:
                 lost.__traceback__ = None
-        # Without this delay, a stream that repeatedly fails immediately would flood the log.
+        # Only a failed stream gets here. It keeps counting towards `max_streams` during this delay,
+        # so a sender whose streams fail at once cannot flood the log with retries.
         await asyncio.sleep(_FAILED_STREAM_DELAY_S)
 
 

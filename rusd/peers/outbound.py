@@ -90,8 +90,10 @@ class RemotePeer:
         return targets
 
     def outranks(self, urls: Sequence[str]) -> bool:
-        """Returns whether the connected process has a better claim to be the member than one that
-        advertises `urls`: it responded at a registered URL, or it alone advertises one.
+        """Returns whether the connected process, not one that advertises `urls`, is the member.
+
+        The connected process wins if it responded at a registered URL, or if it alone advertises
+        one.
         """
         registered = set(self.urls)
         url, address = self.last_dial_target
@@ -156,7 +158,8 @@ class RemotePeer:
                 reason = str(error)
         raise PeerUnreachableError(f"member {self.member:x}: {reason}")
 
-    # --- reverse connections, for a member that cannot be dialed -----------------------------
+    # Reverse connections, which the remote member opens when this member cannot dial it, or the
+    # other way round.
 
     async def request_reverse_connection(self, purpose: int) -> PeerConnection:
         """Asks the remote member, which cannot be dialed, to open a connection to this member
@@ -189,7 +192,7 @@ class RemotePeer:
                 error=error,
             )
 
-    # --- link events, which are logged when the status changes -------------------------------
+    # Events of the two outbound connections. Only a change of status or a new error is logged.
 
     def on_link_connected(self) -> None:
         """Called when an outbound connection to the member is established. Once both CONTROL and
@@ -368,7 +371,9 @@ class PeerLink:
             connected_at is None
             or self._loop.time() - connected_at < peer.context.limits.max_backoff
         ):
-            return  # a member that has just started dials before it listens
+            # The member is not connected, or connected only just now. A member that has just
+            # started dials before it listens, so a direct dial may still succeed.
+            return
         with suppress(OSError, HandshakeRejectedError):
             self._attach(await peer.request_reverse_connection(self._connection_type))
 

@@ -255,7 +255,8 @@ class CommittedHistory(Protocol):
         """
 
 
-# Their constructors are written out, because generated ones would be interpreted.
+# The constructors of `RpcRequest` and `RpcResponse` are written out for speed: those that
+# `dataclass` generates would be interpreted even in the compiled module.
 @dataclass(slots=True, init=False)
 class RpcRequest:
     """A peer RPC request. The caller waits `timeout` seconds for the response."""
@@ -288,7 +289,7 @@ class RpcResponse:
         self.error = error
 
 
-# Frames
+# Framing: splitting a connection's byte stream into frames.
 
 FrameIterator = Iterator[tuple[int, memoryview]]
 """An iterator over the (kind, payload) of received frames."""
@@ -339,8 +340,11 @@ class FrameReader:
     def __init__(self, limit: int) -> None:
         self.limit = limit
         self._chunks: list[bytes] = []
-        self._joined_chunks = 0  # leading chunks that were joined from small ones
-        self._position = 0  # offset of the first unconsumed byte in the first chunk
+        # The number of leading chunks that `_join_small_chunks` has already joined, and skips next
+        # time.
+        self._joined_chunks = 0
+        # The offset of the first unconsumed byte in the first chunk.
+        self._position = 0
         self.buffered_bytes = 0
         """Number of received bytes that `frames` has not yet returned as part of a frame."""
         self._needed_bytes = PEER_FRAME_HEADER_BYTES
@@ -434,7 +438,7 @@ class FrameReader:
         return chunks[0]
 
 
-# Handshake
+# Encoding, decoding and checking the handshake messages.
 
 
 def encode_position(position: Position) -> pb.Position:
@@ -581,7 +585,7 @@ def decode_hello_response(kind: int, payload: memoryview) -> HelloResponse:
     )
 
 
-# Raft messages
+# Encoding and decoding Raft messages.
 
 
 def encode_message(message: Message) -> list[bytes]:
@@ -705,7 +709,7 @@ def _decode_snapshot(payload: memoryview) -> Snapshot:
     return Snapshot(encoded.index, encoded.term, conf)
 
 
-# RPCs
+# Encoding and decoding RPC requests and responses.
 
 
 def encode_rpc_request(call: RpcRequest) -> bytes:

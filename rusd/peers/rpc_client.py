@@ -75,7 +75,8 @@ class RpcClient:
         queued = slots.queued
         if queued.pop(call_id, None) is not None:
             return
-        if queued:  # the oldest takes this call's place
+        # Pass this call's slot to the oldest waiting call, so `admitted_count` stays the same.
+        if queued:
             self._loop.call_soon(queued.pop(next(iter(queued))))
         else:
             slots.admitted_count -= 1

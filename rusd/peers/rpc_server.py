@@ -64,7 +64,8 @@ class RpcDispatcher:
         queue = self._queue_of(call)
         scheduler = self.context.scheduler
         if self.member and self._is_queue_full(queue):
-            # A pause would also stop the Raft messages for which the running calls wait.
+            # Reject the call instead of pausing a member's connection. A pause would also stop the
+            # Raft messages for which the running calls wait.
             self._send(RpcResponse(call.number, error="too many calls are waiting"))
         elif queue.calls or not self._has_capacity(queue) or not scheduler.try_start_call():
             queue.calls.append((call, handler, self._loop.time()))
@@ -132,12 +133,15 @@ class RpcDispatcher:
         if method is None:
             return False
         queue = self._queues.pop(method)
-        self._queues[method] = queue  # its next turn is the last
+        # Move this method to the end of the dictionary, so that the other methods go first next
+        # time.
+        self._queues[method] = queue
         was_paused = not self.member and self._is_queue_full(queue)
         call, handler, arrived_at = queue.calls.popleft()
         self._queued_bytes -= len(call.body)
         call.timeout -= self._loop.time() - arrived_at
-        if call.timeout > 0:  # otherwise the caller has already timed out
+        # Skip a call whose timeout ran out in the queue: its caller has already given up.
+        if call.timeout > 0:
             self._start(call, handler)
         if was_paused and not self._is_queue_full(queue):
             self.connection.resume()

@@ -20,6 +20,6 @@ class PeerStats:
     disconnects: int = 0
     """Number of times that the connection to the member was lost."""
     disconnected_at: float | None = None
-    """The event loop time at which it was last lost."""
+    """The event loop time at which the connection to the member was last lost."""
     round_trips: Histogram = field(default_factory=lambda: Histogram(_RTT_BUCKETS_S))
     """Histogram of ping round-trip times, in seconds."""

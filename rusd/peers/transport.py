@@ -46,8 +46,10 @@ from rusd.wire.listener import FdQuota, Listener, TlsWrapper, with_optional_tls
 
 
 class Peers(Protocol):
-    """What compiled modules use of `PeerTransport`. If they named that class, they would reject the
-    simulator's transport.
+    """The part of `PeerTransport` that compiled modules use.
+
+    If they named that class instead, their runtime type checks would reject the simulator's
+    transport.
     """
 
     def send(self, messages: Iterable[Message]) -> None: ...
@@ -169,7 +171,8 @@ class PeerTransport:
         protocol_factory = with_optional_tls(
             self._acceptor.create_connection, secure, plain, self._limits.hello_timeout
         )
-        # Peers are few, and a flood that is accepted faster would displace their handshakes.
+        # Accept one connection at a time. Real peers are few, and a flood that was accepted faster
+        # would evict their pending handshakes.
         listener = Listener(host, port, protocol_factory, fd_quota, max_accepts=lambda: 1)
         await listener.start()
         self._listeners.append(listener)
@@ -346,21 +349,23 @@ class PeerTransport:
         self._unknown_members.clear()
         await self._acceptor.stop()
         await asyncio.gather(*self._closing_tasks)
-        # More connections may have been accepted meanwhile.
+        # Repeat until no connection is left: more may have been accepted while this method waited.
         while connections := list(self._context.connections):
             for connection in connections:
                 connection.close("this member is shutting down")
             await asyncio.gather(*[connection.closed.wait() for connection in connections])
 
-    # -----------------------------------------------------------------------------------------
+    # Internal callbacks of the connections, and the periodic liveness check.
 
     def _close_peer(self, peer: RemotePeer, reason: str) -> None:
         peer.close(reason)
         self._closing_tasks.start(peer.wait_closed())
 
     def _admit_process(self, hello: Hello) -> bool:
-        """Returns whether the sender may act as its member, and if so disconnects any other process
-        that does. That may be a clone of its disk, or its own earlier start.
+        """Returns whether the process that sent `hello` may act as the member that it names.
+
+        If so, any other process that is connected as that member is disconnected. The other process
+        may run on a clone of the member's disk, or be the member's own earlier start.
         """
         peer = self._peers.get(hello.sender)
         if peer is None or peer.control.connection is None:
@@ -370,7 +375,9 @@ class PeerTransport:
         # Safety: a clone must not displace the member that it was copied from.
         if peer.outranks(hello.peer_urls):
             return False
-        peer.last_dial_target = "", ""  # so that the registered URLs are dialed first
+        # Forget where the previous process was reached, so that the member's registered URLs are
+        # dialed first.
+        peer.last_dial_target = "", ""
         self.disconnect(hello.sender, "another process has connected as this member")
         return True
 
