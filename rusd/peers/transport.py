@@ -19,7 +19,7 @@ import asyncio
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from functools import partial
 from math import inf
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 import rusd
 from rusd.peers.connection import PeerConnection, SecureDialer, TransportContext
@@ -43,6 +43,12 @@ from rusd.runtime.steps import Steps
 from rusd.runtime.tasks import BackgroundTasks, run_steps
 from rusd.wire.address import join_host_port
 from rusd.wire.listener import FdQuota, Listener, TlsWrapper, with_optional_tls
+
+_PAUSE_THRESHOLD_INTERVALS: Final = 3
+"""If this many ping intervals pass between two liveness checks, this process was paused.
+
+The shorter timeout is five intervals, so a pause is noticed before it alone can expire one.
+"""
 
 
 class Peers(Protocol):
@@ -420,7 +426,7 @@ class PeerTransport:
         interval = self._limits.ping_interval
         now = self._loop.time()
         # If this process was paused, the silence on its connections is not the peers' fault.
-        late = now - self._last_check_at > 3 * interval
+        late = now - self._last_check_at > _PAUSE_THRESHOLD_INTERVALS * interval
         self._last_check_at = now
         for connection in list(self._context.connections):
             if late:

@@ -31,6 +31,8 @@ A read from the page cache takes 10 to 30 us, and one from a local SSD about 100
 """
 _MAX_EXCESS_S: Final = 0.004
 """The disk is slow once recent reads have taken this much longer than fast ones would."""
+_MAX_EXCESS_PER_READ_S: Final = _MAX_EXCESS_S * 0.4
+"""The most that one read adds to that excess, so that it takes three slow reads to exceed it."""
 _SLOW_PERIOD_RATIO: Final = 200
 """The disk counts as slow for this many times the duration of the last slow read.
 
@@ -104,7 +106,7 @@ class DiskReader:
             duration_s = 0.0
         # Cap what one read adds, so that a single delay cannot mark the disk as slow: the CPU
         # scheduler may have caused it.
-        excess_s = self._excess_s + min(duration_s - _FAST_READ_S, _MAX_EXCESS_S * 0.4)
+        excess_s = self._excess_s + min(duration_s - _FAST_READ_S, _MAX_EXCESS_PER_READ_S)
         self._excess_s = max(0.0, min(excess_s, _MAX_EXCESS_S))
         if excess_s > _MAX_EXCESS_S and self._threads is not None:
             self._slow_until = self.now() + min(duration_s * _SLOW_PERIOD_RATIO, _MAX_SLOW_PERIOD_S)

@@ -100,7 +100,8 @@ def _to_record(row: tuple[bytes, bytes]) -> Record:
 
 def _kv_of_put(value: bytes) -> bytes:
     """Returns the serialized KeyValue in a put's row of the events table."""
-    length_end = 13
+    # The KeyValue's length follows the replaced revision and a one-byte protobuf tag.
+    length_end = REVISION_BYTES + 1
     while value[length_end] > 127:
         length_end += 1
     return value[length_end + 1 :]

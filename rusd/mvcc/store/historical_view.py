@@ -99,6 +99,17 @@ _EVENT_BYTES_PER_COST: Final = 16 << 10
 
 Few large events fit into a step, and the seek that begins each step reads one from each SST file.
 """
+_KEYS_TO_EVENTS_COST_RATIO: Final = 7
+"""The count by keys may do this much work for each unit of work of the count by events.
+
+The count by events is only a shortcut, so it adds about a seventh where it does not finish first.
+"""
+_FIRST_EVENTS_COST: Final = 4 * _EVENT_COST
+"""The budget for the first step of the count by events, which runs before any key is visited.
+
+If only a few writes have followed the revision, this step finishes the count.
+"""
+
 _GET_KEY: Final = itemgetter(0)
 
 
@@ -205,10 +216,13 @@ def _count_at(
     time_slice = TimeSlice(keyspace.now)
     # `keys_lead` is how far the count by keys is ahead of its share of the work. The count by
     # events starts with credit for four events, so that it goes first.
-    keys_lead = 7 * 4 * _EVENT_COST
+    keys_lead = _KEYS_TO_EVENTS_COST_RATIO * _FIRST_EVENTS_COST
     while True:
         try:
-            keys_lead += next(by_keys) if keys_lead < 0 else -7 * next(by_events)
+            if keys_lead < 0:
+                keys_lead += next(by_keys)
+            else:
+                keys_lead -= _KEYS_TO_EVENTS_COST_RATIO * next(by_events)
         except StopIteration as finished:
             known: KnownCount = finished.value
             return known
@@ -285,7 +299,7 @@ def _count_by_later_events(
     # Stop at the keyspace's revision: a bulk delete may have staged events beyond it.
     position = REVISION_STRUCT.pack(revision + 1, 0)
     last = REVISION_STRUCT.pack(keyspace.revision + 1, 0)
-    max_cost = 4 * _EVENT_COST
+    max_cost = _FIRST_EVENTS_COST
     while True:
         keyspace.check_revision(revision)
         changes, position, cost = _creations_and_deletes(keyspace, position, last, max_cost)

@@ -32,6 +32,13 @@ W = TypeVar("W")
 _MAX_CANDIDATES: Final = 4000
 """How many of the newest catch-ups are compared to find the shortest. That takes about 2 ms."""
 
+_OLDEST_TO_SHORTEST_TIME_RATIO: Final = 3
+"""The oldest revision is served for this many seconds per second of the shortest catch-ups.
+
+Most of the time goes to the oldest revision, where watchers share their reads of the history. The
+remaining quarter keeps short catch-ups from waiting behind long ones.
+"""
+
 
 class CatchUpQueue(Generic[S, W]):
     """The unsynced watchers (`W`), grouped by their stream (`S`) and their next revision."""
@@ -124,7 +131,10 @@ class CatchUpQueue(Generic[S, W]):
 
     def charge(self, duration_s: float) -> None:
         """Records how long it took to serve the watchers of the last `take`."""
-        self._balance_s += 3 * duration_s if self._is_shortest_next else -duration_s
+        if self._is_shortest_next:
+            self._balance_s += _OLDEST_TO_SHORTEST_TIME_RATIO * duration_s
+        else:
+            self._balance_s -= duration_s
         if len(self._due) <= 1:
             # With at most one revision due, the two policies do not compete, so neither builds up
             # credit.
