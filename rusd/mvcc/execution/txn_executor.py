@@ -198,7 +198,7 @@ def _prepare_slow_operations(keyspace: Keyspace, branch: TxnBranch) -> Steps[Non
                 read = _limit_steps(read, history_steps)
             body = yield from responses.build_incrementally(read)
             finish = partial(bytes, body)
-            # A short read never yields by itself, and a transaction may have thousands of them.
+            # A short read has no yield of its own, and a transaction may have thousands of them.
             yield None
         if finish is not None:
             operations[index] = kind, PreparedOp(finish)

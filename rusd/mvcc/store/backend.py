@@ -247,7 +247,7 @@ def scan_reverse(table: Rdict, start: bytes, last: bytes) -> Iterator[tuple[byte
     Raises `BackendError`.
     """
     # Set no lower bound on the cursor: given one, rocksdict 0.3.29 sets the upper bound instead.
-    # `_iterate_backward` stops at `start` by itself.
+    # `_iterate_backward` stops at `start` instead.
     cursor = _open_cursor(table)
     cursor.seek_for_prev(last)
     return _iterate_backward(cursor, start)
