@@ -1,9 +1,33 @@
 """Pure functions that decide what happens when members have divergent Raft logs (a history
-conflict, as after a second bootstrap or a restore): which side stops serving, and how an operator
-can resolve it.
+conflict): which side stops serving, and how an operator can resolve the conflict.
 
-No rule here discards data. A member stops when its side cannot be the serving quorum, and only an
-operator's `rusd conflict resolve` makes the other side give up its data.
+The problem. A second bootstrap, a restore or `--force-new-cluster` can leave the members of one
+cluster with different committed entries at the same log index. Raft cannot merge such logs, and
+either side may have acknowledged writes. If both sides kept serving, a client would see different
+data depending on the member that it reaches. But if every member stopped, a single member with the
+wrong disk would take down a healthy cluster.
+
+The model. The sides cannot vote together, so each member decides for itself, from a `ClusterView`:
+its own state, and the state that each peer reported when it was probed. A *rival* is a peer whose
+committed log diverges from the local one.
+
+1. `assess_conflict` stops the member if its voters are no quorum without the rivals, or if it must
+   yield to a rival. Mainly, it yields to a side that has a leader and more voters.
+2. A stopped member keeps its data. `may_resume` lets it serve again once a quorum of running voters
+   shares its history, and no rival makes it stop.
+3. No rule here discards data. Only an operator's `rusd conflict resolve` makes the other side give
+   up its data, and `plan_resolution` computes the steps of that command.
+
+Example. The voters m1, m2 and m3 have committed the log up to index 500. An operator restarts m3
+with `--force-new-cluster`, although m1 and m2 are still running. Both sides then commit
+different entries from index 501 on.
+
+* For m1, the only rival is m3. The other 2 of its 3 voters are a quorum, and m3's cluster has only
+  1 voter. The verdict is PEER_CONFLICTS: m1 reports the conflict and keeps serving, as does m2.
+* m3 is a quorum of its own cluster. But its rival m1 has a leader, still lists m3 as a member, and
+  has 3 voters against 1. The verdict is STOP.
+* `rusd conflict resolve` on m1 needs no forced new cluster, because m1 and m2 are a quorum. Its
+  plan has one step: "m3 moves its data to quarantine and rejoins."
 """
 
 import time
@@ -90,7 +114,8 @@ def assess_conflict(view: ClusterView) -> ConflictVerdict:
     """
     conflicting = find_conflicting_peers(view)
     undecided = [reply for reply in conflicting if not _is_superseded(view, reply)]
-    # A member that awaits its first snapshot has no history to stop serving, and could not resume.
+    # A joining member with an empty log still awaits its first snapshot. It is never stopped: it
+    # has no history to protect, and `may_resume` could never let it resume.
     if view.own_state.last_index and (
         not _has_quorum_without(view, undecided)
         or any(_must_yield_to(view, each) for each in undecided)
@@ -134,7 +159,8 @@ def may_resume(view: ClusterView) -> bool:
     )
     return (
         bool(view.own_state.position.epoch)
-        # Safety: a sole voter is its own quorum, which says nothing about the conflict.
+        # Safety: a sole voter is always its own quorum, so a live quorum does not show that the
+        # conflict is over.
         and (len(_voters(view.own_state)) > 1 or is_led)
         and _has_live_quorum(view)
         and assess_conflict(view) is not ConflictVerdict.STOP
@@ -152,7 +178,9 @@ def find_conflicting_peers(view: ClusterView) -> list[ProbeResult]:
         if reply.comparison is HistoryComparison.CONFLICTS
         and (
             reply.urls in members
-            or not reply.is_running  # it has contacted this member, and waits because of it
+            # A process that is still starting is probed only if it is expected or has contacted
+            # this member, so its conflicting data concerns this cluster.
+            or not reply.is_running
             or reply.state.cluster_id == view.own_state.cluster_id
             or _lists_local_member(view, reply)
         )
@@ -241,7 +269,8 @@ def _compatible_peers(view: ClusterView) -> list[ProbeResult]:
 
 def _has_live_quorum(view: ClusterView) -> bool:
     live = {view.own_state.member_id, *(reply.state.member_id for reply in _compatible_peers(view))}
-    # A connected member that does not respond to probes cannot be dialed.
+    # A member that is connected but did not respond to its probe is running, although this member
+    # cannot dial it. Count it as live.
     probed = {
         reply.state.member_id
         for reply in view.probe_results
@@ -264,10 +293,12 @@ def _peers_without_data(view: ClusterView) -> list[ProbeResult]:
         state = reply.state
         member = members[reply.urls]
         if reply.phase != pb.RUNNING:
-            # An empty process may soon take the slot of a member that was never started.
+            # An empty process at the URLs of a member that never started may be about to join as
+            # that member. It counts as data loss only once the leader has been missing for a while.
             is_lost = bool(member.clientURLs) or view.leaderless_s > MEMBERSHIP_LAG_S
             return reply.phase == pb.RETIRED or (reply.phase == pb.EMPTY and is_lost)
-        # A member that is ahead may be a replacement that the local list does not have yet.
+        # A peer with another member ID that has a leader or a longer log may be a legitimate
+        # replacement, which the local member list does not show yet.
         is_ahead = state.has_leader or state.position.index > view.own_state.position.index
         return state.member_id != member.ID and not is_ahead
 
@@ -302,8 +333,10 @@ def _must_yield_to(view: ClusterView, rival: ProbeResult) -> bool:
     theirs = len(_voters(other))
     is_same_cluster = other.cluster_id == own.cluster_id
     if not _lists_local_member(view, rival):
-        # A member of this cluster was forced to form a new one, and that has been grown again.
-        # Its elections are no reason to resume.
+        # The rival's cluster does not list this member, as after `--force-new-cluster` on one of
+        # this cluster's members. Yield only once that cluster has grown to at least as many voters
+        # as this one. A member that has already stopped keeps yielding while the rival has no
+        # leader, or each of the rival's elections would let it resume.
         return (
             is_same_cluster
             and (other.has_leader or (own.is_stopped and rival.is_running and not other.is_stopped))
@@ -311,15 +344,18 @@ def _must_yield_to(view: ClusterView, rival: ProbeResult) -> bool:
             and _lists_member_id(own, other.member_id)
             and _is_registered_at(other, rival.urls)
         )
-    # Safety: a cluster that does not serve must not stop one that does.
+    # Safety: never yield to a rival without a leader. A cluster that does not serve must not stop
+    # one that does.
     if not other.has_leader:
         return False
-    if theirs == 1:  # it may be an old copy that has elected itself, which proves little
+    if theirs == 1:
+        # A rival that is the only voter may be an old copy of a disk that has elected itself, so
+        # having a leader proves little. It can only stop another single-voter cluster.
         return ours == 1 and is_same_cluster and not _lists_member_id(own, other.member_id)
     return theirs > ours or view.has_other_members_data or not _has_live_quorum(view)
 
 
-# Resolution by an operator.
+# The planning and reporting for `rusd conflict resolve` and `rusd conflict show`.
 
 
 @dataclass(frozen=True, slots=True)
@@ -346,7 +382,8 @@ def plan_resolution(view: ClusterView) -> ResolutionPlan:
     own = view.own_state
     conflicting = find_conflicting_peers(view)
     dataless = _peers_without_data(view)
-    # Unusable data that this history does not cover can only be given up by an operator.
+    # A peer's unusable data may have entries that the local log lacks. Only an operator may discard
+    # such data, so the plan treats that peer as conflicting.
     conflicting += [
         reply
         for reply in dataless

@@ -74,7 +74,8 @@ def take_request(data_dir: Path, now: float) -> ConflictRequest | None:
     with suppress(OSError, ValueError, KeyError, TypeError):
         stored = _read_and_delete(data_dir / _REQUEST_FILE)
         steps = stored["confirmed_steps"]
-        # Safety: a command from long ago must not discard data now.
+        # Safety: a request file that a killed command left long ago must not resolve the current
+        # conflict, which would discard another member's data.
         if abs(now - stored["time"]) <= _MAX_REQUEST_AGE_S:
             return ConflictRequest(stored["time"], None if steps is None else tuple(steps))
     return None
@@ -102,7 +103,9 @@ def take_response(data_dir: Path, request: ConflictRequest) -> ConflictResponse 
 def _write_json(path: Path, message: ConflictRequest | ConflictResponse) -> None:
     temporary = path.with_name(f"{path.name}.next")
     temporary.write_text(json.dumps(asdict(message)), encoding="utf-8")
-    temporary.chmod(0o644)  # the command may run as root, and the member as another user
+    # Make the file readable for all, because the command may run as root while the member runs as
+    # another user.
+    temporary.chmod(0o644)
     temporary.rename(path)
 
 

@@ -149,7 +149,8 @@ def decide_startup_action(
         case DataDirState.STALE | DataDirState.CORRUPT | DataDirState.SUPERSEDED:
             return _decide_replacement(local, config, replies)
         case _ if inviting := [each for each in replies if find_invitation(local, config, each)]:
-            # Only these are asked: the side that the operator has rejected might admit it too.
+            # Send the rejoin request only to the peers that report the operator's decision. The
+            # side that the operator has rejected might admit this process too.
             return _next_rejoin_action(local, config, replies, inviting) or _wait_for_replacement()
         case _ if config.join:
             return _decide_join(local, config, replies)
@@ -193,7 +194,7 @@ def must_verify_join_target(local: LocalState, config: Config) -> bool:
     return bool(summary.cluster_id and given - own) and given.isdisjoint(known)
 
 
-# A member with data.
+# The startup decision for a member whose data directory has data.
 
 
 def _decide_with_intact_data(
@@ -203,15 +204,18 @@ def _decide_with_intact_data(
         return Resume()
     summary = local.summary
     running = [reply for reply in replies if reply.is_running]
-    # A member with peers needs their votes to serve, and the handshake compares the histories. A
-    # member that was always alone would serve at once, as a cluster of its own.
+    # Decide for each running peer whether it belongs to another cluster. An equal cluster ID is
+    # enough if this member ever had peers: it needs their votes to serve, and the peer handshake
+    # compares the Raft logs. A member that was always alone would serve at once as a cluster of its
+    # own, so its Raft log must be compatible too.
     is_other = [
         reply.state.cluster_id != summary.cluster_id or not summary.ever_had_peers
         for reply in running
     ]
     if (
         is_other
-        # Safety: one peer of another cluster must not keep a member from its own.
+        # Safety: refuse only if all running peers belong to another cluster. A single foreign peer
+        # must not keep this member from starting in its own cluster.
         and all(is_other)
         and not any(each.comparison in _COMPATIBLE_HISTORIES for each in running)
     ):
@@ -247,11 +251,14 @@ def _decide_with_restored_data(
         )
     same = [reply for reply in replies if reply.comparison is HistoryComparison.COVERS]
     if any(
-        # Safety: restored data must not enter a cluster that has already run with this member.
+        # Safety: restored data must not enter a cluster that has already run with this member,
+        # because the member would have forgotten its votes and acknowledged entries.
         reply.is_running and not _lists_local_member_as_unstarted(local, reply)
         for reply in same
     ):
-        return MarkStale()  # restored a second time: it has forgotten what it acknowledged
+        # The cluster has already run with this member, so its data was restored a second time, and
+        # lacks whatever the member acknowledged in between.
+        return MarkStale()
     if any(reply.state.has_leader for reply in same):
         return Resume()
     others = [reply for reply in replies if reply.phase is not None and reply not in same]
@@ -313,7 +320,8 @@ def _decide_replacement(
         targets = [
             reply
             for reply in targets
-            # Safety: local data is given up only for a verified copy that contains it.
+            # Safety: local data is given up only if the peer has every entry that is committed
+            # locally, and has verified the checksums of its own copy.
             if reply.comparison is HistoryComparison.COVERS and reply.state.is_verified
         ]
     action = _next_rejoin_action(local, config, replies, targets)
@@ -347,7 +355,7 @@ def _replacement_obstacle(local: LocalState, config: Config) -> str | None:
     return None
 
 
-# A process without data.
+# The startup decision for a process whose data directory has no data.
 
 
 def find_invitation(local: LocalState, config: Config, reply: ProbeResult) -> pb.Superseded | None:
@@ -407,7 +415,8 @@ def _decide_without_data(
         if timed_out and elapsed_s < _EXISTING_CLUSTER_TIMEOUT_S:
             return Wait("waiting for a member of the existing cluster")
         if any(reply.ever_listed_local_member for reply in replies if reply.urls in initial):
-            # They bootstrap only while they can see that this member has no data.
+            # The other initial members bootstrap only while their probes show that this member has
+            # no data, so this process must keep listening instead of exiting.
             return Wait("waiting for the other initial members to start the cluster")
         return Refuse(
             "cannot fetch cluster info from peer urls: "
@@ -425,7 +434,8 @@ def _decide_without_data(
                 "restart this process. To replace that member, start with --join",
                 needs_attention=True,
             )
-    # Safety: only members that are known to be empty count towards a new cluster.
+    # Safety: only peers that report having no data count towards bootstrapping a new cluster. An
+    # unreachable peer may hold an existing cluster's data.
     empty = [reply for reply in replies if reply.phase == pb.EMPTY]
     wait = _wait_for_initial_members(config, initial, replies, empty, elapsed_s, "to start")
     return wait or Bootstrap(bootstrap_identity(config))
@@ -456,8 +466,11 @@ def _is_own_named_peer(config: Config, reply: ProbeResult) -> bool:
     if reply.state.cluster_id == bootstrap_identity(config).cluster_id:
         return True
     if _has_listed(reply):
-        return not _lists_another_name(config, reply)  # the ID may come from a restore
-    # A bootstrap by quorum ignores an unrelated cluster at an initial member's URL, as etcd does.
+        # The peer lists this process under another cluster ID than the flags produce. A restore may
+        # have changed the ID, so let the member's name decide.
+        return not _lists_another_name(config, reply)
+    # The peer does not list this process, and has another cluster ID. With
+    # --initial-cluster-bootstrap=quorum, such an unrelated cluster is ignored, as in etcd.
     return config.initial_cluster_bootstrap == "all"
 
 
@@ -469,7 +482,9 @@ def _is_own_contact(config: Config, reply: ProbeResult) -> bool:
         return True
     if reply.state.cluster_id == bootstrap_identity(config).cluster_id:
         return True
-    # Flags that describe another cluster of several members take precedence.
+    # If `--initial-cluster` names other members, it describes another cluster, and takes
+    # precedence. Otherwise join the peer if one of its member IDs derives from this process's
+    # cluster token.
     return not initial_peers(config) and any(
         member_id(each.peerURLs, config.initial_cluster_token) == each.ID
         for each in reply.state.members
@@ -523,7 +538,8 @@ def _wait_for_initial_members(
             needs_attention=True,
         )
     if config.initial_cluster_bootstrap == "quorum":
-        # Safety: two halves of the members could each start a cluster.
+        # Safety: require more than half of the initial members, counting this one. Otherwise two
+        # halves could each bootstrap a cluster.
         has_quorum = 2 * len(missing) < 1 + len(initial)
         return (
             None
@@ -536,7 +552,9 @@ def _wait_for_initial_members(
             "Only if no other member has data to keep: with --initial-cluster-bootstrap=quorum, a "
             "quorum is enough, as in etcd"
         )
-    # No other machine can reach the default URL, so `rusd` without flags starts at once.
+    # Before bootstrapping a single-member cluster, give an existing cluster time to contact this
+    # process. No other machine can reach the default peer URL, so `rusd` without flags skips the
+    # wait.
     is_reachable = config.initial_advertise_peer_urls != DEFAULTS.initial_advertise_peer_urls
     window = min(config.election_timeout, _MAX_WAIT_FOR_EXISTING_CLUSTER_S)
     if not initial and is_reachable and elapsed_s < window:
@@ -562,7 +580,9 @@ def _decide_with_running_peers(
     if not slots and not is_new and elapsed_s < _MEMBER_ADD_LAG_S:
         return Wait("waiting for the existing cluster to list this member")
     is_awaited = bool(slots) and all(map(_is_unstarted_configured_member, slots))
-    # A peer that the flags name identifies the cluster, even if their other members are outdated.
+    # Check `--initial-cluster` against the cluster's member list, as etcd does. With --auto-rejoin,
+    # one peer that the flag names is enough to identify the cluster, even if the flag's other
+    # members are outdated.
     if (
         is_awaited
         and not is_new
@@ -576,7 +596,9 @@ def _decide_with_running_peers(
         and (action := _decide_late_initial_member(config, replies, running)) is not None
     ):
         return action
-    # One of two voters is no quorum, so it cannot confirm a rejoin. But it has all committed data.
+    # In a cluster of two voters, the running one is no quorum, and so cannot confirm a rejoin
+    # request. Joining without that confirmation loses nothing, because every committed entry is on
+    # both voters.
     if is_awaited and sum(not each.isReadReplica for each in best.state.members) == 2:
         return _join_as_listed_member(best)
     if config.auto_rejoin:
@@ -590,7 +612,8 @@ def _decide_with_running_peers(
         )
         if not is_final:
             return _wait_for_replacement()
-    # No member will replace this one, so etcd's rules apply.
+    # No member will grant this process a new member ID, so etcd's rules apply: the process can only
+    # start as a listed member that has never run.
     mismatch = None if is_new else _initial_cluster_mismatch(config, best)
     if not slots:
         return Refuse(
@@ -625,15 +648,19 @@ def _join_to_complete_quorum(
     slot = listing.listed_local_member
     if slot is None or slot.isLearner or not _is_unstarted_configured_member(slot):
         return None
-    # Safety: a member that has had data may have voted, and must not vote again.
+    # Safety: only a process that never had data may take this member ID. One whose data was
+    # quarantined may have voted, and must not vote again.
     if local.data_state is not DataDirState.EMPTY:
         return None
-    # Safety: with differing member lists, the slot may have been used.
+    # Safety: if the peers' member lists disagree about this member's row, one of them may have seen
+    # the member run.
     if any(each.is_running and each.listed_local_member not in (None, slot) for each in replies):
         return None
     responses = filter(None, (each.rejoin_response for each in replies if each.listed_local_member))
     if any(each.code == pb.NO_QUORUM and not each.is_unstarted for each in responses):
-        return None  # a learner is no witness, but it too may have seen the member run
+        # A peer that has seen the member run forbids the join. That includes learners, although
+        # only voters count as witnesses below.
+        return None
     by_urls = {reply.urls: reply for reply in replies if reply.phase is not None}
     others = [each for each in listing.state.members if not each.isLearner and each != slot]
     witnesses = [
@@ -641,10 +668,12 @@ def _join_to_complete_quorum(
         for voter in others
         if (urls := sorted_peer_urls(voter.peerURLs)) in by_urls
     ]
-    # Safety: only `member add` creates a slot without a name. An initial member waits for all the
-    # others.
+    # Safety: a slot with a name belongs to an initial member, which needs all other voters as
+    # witnesses. Only `member add` creates a slot without a name, and then enough witnesses to form
+    # a quorum with this member suffice.
     needed = len(others) if slot.name else (len(others) + 1) // 2
-    # Safety: without witnesses, this member may have voted before it lost its disk.
+    # Safety: unless enough voters confirm that this member never ran, it may have voted before it
+    # lost its disk, and could vote twice in one term.
     return _join_as_listed_member(listing) if all(witnesses) and len(witnesses) >= needed else None
 
 
@@ -654,7 +683,8 @@ def _is_witness(voter: Member, reply: ProbeResult) -> bool:
     """
     if reply.phase == pb.EMPTY:
         return not voter.clientURLs
-    # Safety: a corrupt member may have forgotten that it saw this one run.
+    # Safety: a corrupt voter is no witness, because it may have lost the record that the local
+    # member ran.
     if reply.state.is_corrupt:
         return False
     response = reply.rejoin_response
@@ -681,7 +711,8 @@ def _decide_late_initial_member(
         return None
     ready = [*running, *(reply for reply in replies if reply.phase == pb.EMPTY)]
     initial = initial_peers(config)
-    # Safety: an absent member may have seen this one vote before it lost its disk.
+    # Safety: bootstrap at once only if every other initial member has responded. An absent member
+    # may have seen this one vote before it lost its disk.
     if {reply.urls for reply in ready}.issuperset(initial):
         return Bootstrap(identity)
     if any(each.clientURLs for reply in running for each in reply.state.members):
@@ -709,7 +740,8 @@ def _join_as_listed_member(reply: ProbeResult) -> StartupAction:
     slot = reply.listed_local_member
     assert slot is not None
     if slot.clientURLs:
-        # etcd lets such a member start, and it panics at the first heartbeat.
+        # A member with client URLs has run before, and this process lacks its log. etcd lets such a
+        # member start, and it then panics at the first heartbeat.
         return Refuse(f"member {slot.ID:x} has already been bootstrapped")
     return Join(_joining_identity(reply.state.cluster_id, slot, reply.state.members))
 

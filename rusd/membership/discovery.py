@@ -48,7 +48,9 @@ async def discover_initial_cluster(config: Config, log: Logger) -> Config:
         return config._replace(initial_cluster=found)
     if config.discovery_token:
         found = await _discover_at_service(config, log)
-        token = config.discovery_token  # as in etcd: the member IDs depend on it
+        # As in etcd, the discovery token becomes the cluster token, from which the member IDs are
+        # derived.
+        token = config.discovery_token
         return config._replace(initial_cluster=found, initial_cluster_token=token)
     return config
 
@@ -68,7 +70,8 @@ def _discover_in_dns(config: Config) -> tuple[InitialMember, ...]:
     urls = [parse_url(url) for url in found]
     advertised = config.initial_advertise_peer_urls
     own = {url: each for url in urls for each in advertised if same_address(url, each)}
-    # A cluster may be listed with TLS and without: the local member's URL decides.
+    # The SRV records may list each member twice, with TLS and without. Keep only the scheme that
+    # the local member advertises.
     mismatched = {url.scheme: url for url, each in own.items() if url.scheme != each.scheme}
     local = [url for url in own if url.scheme not in mismatched]
     if not local and mismatched:
@@ -139,7 +142,8 @@ def _parse_registrations(values: Iterable[str]) -> tuple[InitialMember, ...]:
         except ValueError:
             raise _discovery_error("discovery: invalid peer URL") from None
     names = [member.name for member in members]
-    if len(set(names)) < len(names):  # etcd's members start then, and panic
+    if len(set(names)) < len(names):
+        # etcd does not check for duplicate names: its members start, and then panic.
         raise _discovery_error(f"each member needs a unique --name: {', '.join(names)}")
     return tuple(members)
 
@@ -189,7 +193,8 @@ class _DiscoveryRegistry:
 
 def _connect(config: Config) -> "Client":
     """Returns a client of the discovery service. Raises ConfigError."""
-    # Imported here, because only a member that uses discovery needs grpcio.
+    # The client is imported only here, because it loads grpcio, which a member does not need
+    # without discovery.
     configure_grpc()
     from rusd.client import Client
 
@@ -207,9 +212,9 @@ def _connect(config: Config) -> "Client":
         )
     else:
         try:
-            client_ssl_context(
-                cacert, cert, key
-            )  # gRPC would report invalid files only as failed calls
+            # Load the TLS files once to validate them. gRPC would report invalid files only as
+            # failed calls.
+            client_ssl_context(cacert, cert, key)
         except (OSError, ValueError) as error:
             files = ", ".join(filter(None, (cacert, cert, key)))
             raise ConfigError(f"TLS of the discovery service: {files}: {error}") from None
@@ -225,7 +230,8 @@ def _connect(config: Config) -> "Client":
             insecure_skip_tls_verify=config.discovery_insecure_skip_tls_verify,
             timeout=config.discovery_request_timeout,
             dial_timeout=config.discovery_dial_timeout or config.discovery_request_timeout,
-            # As in etcd, 0 disables the probes: no call lasts longer than this.
+            # As in etcd, a keepalive time of 0 disables keepalive pings. Passing the request
+            # timeout has that effect, because no call lasts longer.
             keepalive_time=config.discovery_keepalive_time or config.discovery_request_timeout,
             keepalive_timeout=config.discovery_keepalive_timeout
             or config.discovery_request_timeout,

@@ -173,12 +173,13 @@ class JoinClient:
         """Returns whether `url` serves etcd's HTTP peer API, which rusd does not have. Does
         blocking I/O.
         """
-        # Imported here, because it slows every start down.
+        # `http.client` is imported only here, because importing it would slow down every start.
         from http.client import HTTPException
 
         config = self._config
         try:
-            # Unverified, as with --peer-auto-tls: the response only selects an error message.
+            # The server's certificate is not verified, because it may be self-signed
+            # (--peer-auto-tls). That is safe: the response only selects an error message.
             connection = http_connection(
                 url, PROBE_TIMEOUT_S, "", config.peer_cert_file, config.peer_key_file, verify=False
             )

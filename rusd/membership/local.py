@@ -130,7 +130,9 @@ class RestartRequest:
 
 
 class RestartError(Exception):
-    """Opening a member must start over, because its volume or the operator's decision changed."""
+    """Raised when a starting member must inspect its data directory again, because a volume was
+    mounted or an operator's conflict resolution no longer applies.
+    """
 
 
 def restart_request_for(error: Exception, summary: DataSummary | None) -> RestartRequest | None:
@@ -180,7 +182,8 @@ def inspect_data_dir(config: Config, restart: RestartRequest, now: float) -> Loc
         disk, summary, error = _classify_data_dir(config)
     if disk is not DataDirState.CORRUPT:
         return LocalState(disk, summary or DataSummary())
-    # Without tables only the log is left to move, as after a crash during a quarantine.
+    # An earlier quarantine blocks another one only if there is a database to move. Without one,
+    # only the WAL is left to move, as after a crash in the middle of a quarantine.
     blocking = (
         quarantine.blocking_quarantine_dir(data_dir, now)
         if has_database_directory(data_dir / "member")
@@ -196,7 +199,8 @@ def _classify_data_dir(config: Config) -> tuple[DataDirState, DataSummary | None
         return DataDirState.CORRUPT, None, reason
     try:
         tables = _read_database_summary(data_dir)
-        # Before RocksDB opens the database for writing, which deletes another copy's files.
+        # Check that the WAL continues the database before RocksDB opens the database for writing.
+        # If the directory mixes two copies, that open would delete the other copy's files.
         applied = None if tables is None or config.force_new_cluster else tables.position.index
         check_continuity(log, applied)
     except (CorruptBackendError, CorruptWalError) as error:
@@ -204,12 +208,14 @@ def _classify_data_dir(config: Config) -> tuple[DataDirState, DataSummary | None
     except IncompleteDatabaseError:
         tables = None
     if tables is None:
-        # Safety: a member whose data disk is missing must not pass for a new one.
+        # Safety: a used WAL without a database means that the data disk is missing. Such a member
+        # must not be taken for a new one.
         if _has_voted_or_logged(log):
             problem = f"there is a log in {log}, and no database in {data_dir}"
             return DataDirState.CORRUPT, None, problem
         was_quarantined = quarantine.has_quarantined_data(data_dir)
-        # Safety: a member that has quarantined its data must not pass for a new one.
+        # Safety: a member that has quarantined its data must not be taken for a new one, which
+        # could bootstrap an empty cluster.
         return DataDirState.QUARANTINED if was_quarantined else DataDirState.EMPTY, None, ""
     position = tables.position
     is_initial = position.index == BOOTSTRAP_SNAPSHOT.index and position.epoch not in (
@@ -262,7 +268,8 @@ def _summarize_corrupt_data(config: Config) -> DataSummary:
         # Safety: a replacement must contain everything that this member knew to be committed.
         commit = max(commit, state.commit)
         for entry in entries:
-            history.truncate(entry.index - 1)  # a later record replaces entries from its index on
+            # A later WAL record replaces the entries from its index on.
+            history.truncate(entry.index - 1)
             if entry.kind == EntryKind.EPOCH and entry.index > known.index:
                 history.append(decode_epoch(entry.index, entry.data))
     later = history.position(commit)

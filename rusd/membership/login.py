@@ -1,7 +1,8 @@
-"""The login before every automatic membership change that goes through the client API.
+"""Logs in and checks that the server is rusd, before an automatic membership change through the
+client API.
 
-It proves that the server is rusd. etcd has the same API, so it would remove a healthy member, or
-keep a learner that can never start.
+etcd has the same API, and would carry the change out: it would remove a healthy member, or keep a
+learner that can never start.
 """
 
 from contextlib import suppress
@@ -38,10 +39,13 @@ def log_in_to_rusd(connection: "SingleConnection", name: str, password: str) -> 
     try:
         token = _authenticate(connection, name, password)
     except StatusError:
-        with suppress(StatusError):  # etcd needs no login to report an unknown method
+        # If the server is etcd, report that instead of the failed login. etcd needs no login to
+        # reject the rusd-only method as unknown.
+        with suppress(StatusError):
             _require_rusd(connection, ())
         raise
-    # Safety: the members of an etcd cluster must not be changed by mistake.
+    # Safety: check that the server is rusd, or the caller could change the members of an etcd
+    # cluster by mistake.
     _require_rusd(connection, token)
     return token
 
@@ -62,7 +66,8 @@ def _authenticate(connection: "SingleConnection", name: str, password: str) -> T
     try:
         body = connection.call("/etcdserverpb.Auth/Authenticate", request, _CALL_TIMEOUT_S)
     except StatusError as error:
-        if error.code == "FAILED_PRECONDITION":  # authentication is not enabled
+        if error.code == "FAILED_PRECONDITION":
+            # Authentication is not enabled on the server, so calls need no token.
             return ()
         raise
     return (("token", rpc.AuthenticateResponse.FromString(body).token),)

@@ -136,7 +136,9 @@ class HistoryMonitor:
         """The registered URLs that `_actual_urls` last looked up in DNS, and its result."""
         self._had_leader_at = self._loop.time()
         self._unblocked_at = self._had_leader_at
-        """When a peer was last seen not to prevent an election."""
+        """The event loop time at which the verdict was last not PEER_BLOCKED, or an election was in
+        progress.
+        """
         self._term = replica.raw.term
         self._compared_incarnation = replica.raw.commit_position().incarnation
         """The Raft log's incarnation ID (which changes with each bootstrap or restore) when all
@@ -249,9 +251,12 @@ class HistoryMonitor:
             return registered
         if self._resolved_urls[0] != registered:
             results = await look_up_hosts((*registered, *advertised))
-            if any(each.error for each in results):  # only a name that is gone is a mismatch
+            if any(each.error for each in results):
+                # Only a host name that provably does not exist counts as a mismatch. If DNS has
+                # merely failed, assume that the registered URLs are right.
                 return advertised if all(each.is_conclusive for each in results) else registered
-            # A fast result is not reused, so this may look the names up again.
+            # `same_urls` may block on DNS again, because only slow lookups are reused from
+            # `look_up_hosts`. So it runs on a thread.
             try:
                 is_alias = await self._loop.run_in_executor(None, same_urls, registered, advertised)
             except LookupFailedError:
@@ -272,7 +277,9 @@ class HistoryMonitor:
         )
 
         def probe_at(urls: PeerUrls) -> Awaitable[ProbeResult]:
-            # A mere contact is not invited to probe back, or the two would never stop.
+            # Sending this member's peer URLs makes the receiver probe back. Leave them out for a
+            # non-member that has merely contacted this one, or the two would probe each other
+            # forever.
             request = pb.ProbeRequest(
                 position=encode_position(summary.position),
                 peer_urls=own_urls if urls in expected else (),
@@ -300,7 +307,9 @@ class HistoryMonitor:
         is_conflict = divergence is not None and not divergence.is_loss
         verdict = ConflictVerdict.STOP if is_conflict else conflicts.assess_conflict(view)
         verdict = self._allow_for_election(verdict)
-        # Too few of the peers that this member knows may be left to report its removal.
+        # A member that missed its own removal normally learns of it when two peers reject its
+        # connections. After a scale-down, fewer of its known peers may be left, so the probes'
+        # evidence also lets it rejoin.
         if (
             verdict is ConflictVerdict.UNLISTED
             and conflicts.confirms_removal(view)
@@ -338,9 +347,11 @@ class HistoryMonitor:
             self._serve_conflict_command(view)
 
     def _allow_for_election(self, verdict: ConflictVerdict) -> ConflictVerdict:
-        """Blames a waiting peer only once the others have had time to elect a leader without it.
+        """Returns `verdict`, but delays PEER_BLOCKED until the other members have had time to elect
+        a leader without the waiting peer.
 
-        With pre-vote, a new term shows that a quorum is voting, however slowly.
+        With pre-vote, a new term shows that a quorum is voting, however slowly, and restarts the
+        delay.
         """
         now = self._loop.time()
         is_electing = self._config.pre_vote and self._term != self._replica.raw.term
@@ -423,7 +434,9 @@ class HistoryMonitor:
         applies = not (plan.obstacle or is_verifying) and request.confirmed_steps == plan.steps
         must_restart = applies and self._resolutions.decide(plan, view)
         rows = tuple(conflicts.member_histories(view))
-        with suppress(OSError):  # the command then times out, and doctor shows the result
+        # If the response cannot be written, the `rusd conflict` command times out. `rusd doctor`
+        # still shows whether the conflict was resolved.
+        with suppress(OSError):
             response = control.ConflictResponse(
                 request.time, rows, plan.obstacle, plan.steps, is_verifying, applies
             )
@@ -445,7 +458,8 @@ class HistoryMonitor:
         view = await self.probe_peers()
         corruption_reporter = self._health.corruption_reporter
         if not self._membership.is_removed and not conflicts.confirms_removal(view):
-            return True  # the next probes decide
+            # The removal is not confirmed, so keep running. Later probes decide.
+            return True
         summary = self.data_summary()
         if not self._config.auto_rejoin or not summary.has_comparable_log:
             return False
@@ -461,7 +475,8 @@ class HistoryMonitor:
         a replacement. Returns whether it has.
         """
         summary = self.data_summary()
-        # Safety: a member that an operator has removed must stay removed.
+        # Safety: rejoin only if the cluster has automatically added a replacement at this member's
+        # peer URLs. A member that an operator has removed must stay removed.
         has_successor = any(
             sorted_peer_urls(member.peerURLs) == summary.own_urls
             and is_auto_added(member)
@@ -505,7 +520,8 @@ class HistoryMonitor:
         position = decode_position(request.position)
         state = self._process_state()
         state.relation = relation = self._replica.raw.compare_position(position)
-        # A request proves nothing. It only names a process to probe, whose response then counts.
+        # The request's content is not trusted, because any process may send a probe. Only remember
+        # the sender's URLs, so that this member probes them itself and judges the response.
         urls = sorted_peer_urls(request.peer_urls)
         others = (member for member in state.members if state.member_id != member.ID)
         is_member = any(sorted_peer_urls(member.peerURLs) == urls for member in others)

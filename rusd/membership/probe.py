@@ -26,7 +26,9 @@ certificate.
 """
 
 PROBE_TIMEOUT_S: Final = 5.0
-"""A call on a new connection takes up to five round trips, and Raft needs one within a second."""
+"""The timeout of a probe, in seconds. A call on a new connection takes up to five round trips, and
+Raft works only if a round trip takes less than a second.
+"""
 MAX_PROBE_TARGETS: Final = 32
 """Maximum number of peers that a process tracks for probing. The limit is needed because
 unauthenticated callers can name any number of URLs.
@@ -207,10 +209,12 @@ def find_superseding_peer(
             if (
                 entry.member_id == member_id
                 and entry.HasField("position")
-                # Safety: an earlier decision must not undo a later one.
+                # Safety: an operator's earlier `rusd conflict resolve` must not undo a later one
+                # that chose the other side.
                 and overrides(entry, own_decisions)
                 and overrides(entry, against_peer)
-                # Safety: the decision covers only the history that the operator was shown.
+                # Safety: the operator's decision applies only if the local log contains the
+                # position that the operator was shown. Other data must not be discarded.
                 and compare(decode_position(entry.position)) is Relation.CONTAINS
             ):
                 return reply, sorted_peer_urls(entry.peer_urls)

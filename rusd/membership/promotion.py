@@ -37,9 +37,11 @@ def next_promotions(
     if ready := [learner for learner in replacing if is_ready(learner)]:
         return [] if returning and len(membership.voters) == len(ready) == 1 else ready[:1]
     vacant = sum(not member.isLearner for member in membership.awaiting_replacement.values())
-    # Safety: an even number of voters raises the quorum, and tolerates no more failures.
+    # Safety: if the number of voters is odd, promote learners in pairs. An even number raises the
+    # quorum, and tolerates no more failures.
     needed = 2 if (len(membership.voters) + len(replacing) + vacant) % 2 else 1
-    # Safety: a voter that lags could cost the quorum.
+    # Safety: promote only learners that have caught up. A new voter that lags could cost the
+    # cluster its quorum.
     joining = [each for each, origin in origins if origin is LearnerOrigin.JOINS and is_ready(each)]
     return joining[:needed] if len(joining) >= needed else []
 
@@ -97,7 +99,8 @@ class LearnerPromoter:
         if not self._replica.is_ready_leader:
             return
         for member, alarm in self._alarms.active():
-            # Safety: a current member's alarm may still be justified.
+            # Safety: clear only the alarms of removed members. A current member's alarm may still
+            # be justified.
             if member in self._membership.removed:
                 self._proposer.clear_alarm(alarm, member)
         if self._promotion_task is None or self._promotion_task.done():
@@ -114,7 +117,8 @@ class LearnerPromoter:
             try:
                 await self._membership_changer.promote(learner.ID)
             except RETRYABLE_CHANGE_ERRORS:
-                return  # it lags, or the leader has changed: the next poll tries again
+                # The learner lags, or the leader has changed. The next poll tries again.
+                return
             self._remediation_log.record(
                 "promoted",
                 f"{learner.name} has caught up and was promoted to a voter",

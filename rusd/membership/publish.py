@@ -34,7 +34,8 @@ async def publish_member_attributes(
                 raise DivergedError
             known = membership.members.get(membership.local_id)
             if known is not None:
-                # The change may also arrive in a snapshot. The proposal then gets no response.
+                # Compare the member list instead of waiting for the proposal's response. If the
+                # change arrives in a snapshot, the proposal never gets one.
                 if (known.name, list(known.clientURLs)) == (name, list(urls)):
                     return
                 if proposal is None or proposal.failure.done():

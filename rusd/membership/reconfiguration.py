@@ -210,7 +210,8 @@ class MembershipChanger:
             if self._replica.id != each.ID and self._peers.active_since(each.ID) is None
         }
         for id_, since in self._unreachable_since.items():
-            # Safety: a learner that is only restarting keeps its slot.
+            # Safety: wait for the timeout, so that a learner that is only restarting is not
+            # removed.
             if now - since >= _DEAD_LEARNER_TIMEOUT_S:
                 await self._propose_change(MemberAction.REMOVE, Member(ID=id_))
                 return
@@ -259,7 +260,7 @@ class MembershipChanger:
         if lost.isReadReplica:
             return (await self.add_read_replica(urls))[1]
         id_ = self._unused_member_id(urls) if origin is None else self._generate_id(urls, origin)
-        # It was a member before, so --max-learners does not count it.
+        # The learner replaces a former member, so --max-learners must not reject it.
         learner_limit = len(membership.learners) + 1
         return await self._propose_change(
             MemberAction.ADD_LEARNER, Member(ID=id_, peerURLs=urls, isLearner=True), learner_limit
@@ -270,7 +271,8 @@ class MembershipChanger:
         try:
             urls = _normalize_urls(peer_urls)
         except errors.BadPeerUrlsError:
-            # etcd checks only the id, and stores any text as a URL.
+            # Report an unknown member ID in preference to invalid URLs, because etcd checks only
+            # the ID, and stores any text as a URL.
             if id_ not in self._membership.members:
                 raise MemberNotFoundError from None
             raise
@@ -294,7 +296,9 @@ class MembershipChanger:
             )
         except NotLearnerError:
             if was_learner and replica.raw.term != term:
-                return self.members()  # the previous leader has promoted it
+                # The member was a learner when the call began, so an attempt on the previous leader
+                # has promoted it.
+                return self.members()
             raise
 
     async def _promote_as_leader(self, id_: int) -> list[Member]:
@@ -302,7 +306,9 @@ class MembershipChanger:
         if self._replica.id not in progress:
             raise _NotLeaderError
         if any(id_ == each.ID for each in self._membership.read_replicas):
-            raise ReadReplicaPromotionError  # before the errors that suggest a retry
+            # A read replica can never be promoted. Report that before the errors below, which would
+            # suggest a retry.
+            raise ReadReplicaPromotionError
         if id_ in progress and not self._has_caught_up(id_):
             raise errors.LearnerNotReadyError
         if self._strict_reconfig_check and not _has_started_quorum(
@@ -326,7 +332,9 @@ class MembershipChanger:
         self, action: MemberAction, member: Member, max_learners: int = 0
     ) -> list[Member]:
         if member.ID == NO_MEMBER:
-            raise MemberNotFoundError  # the leader would drop a forwarded one without a response
+            # Reject member ID 0 here. The leader would drop such a forwarded change without a
+            # response, and the call would time out.
+            raise MemberNotFoundError
         change = MemberChange(action, member, max_learners or self._max_learners)
         try:
             async with asyncio.timeout(self._timeout_s), self._change_lock:
@@ -348,7 +356,7 @@ class MembershipChanger:
             # A member with these URLs was added in the same second: use another ID.
             now += 1
 
-    # The checks of --strict-reconfig-check.
+    # The methods below implement the checks of --strict-reconfig-check.
 
     def _voters(self) -> list[Member]:
         return self._membership.voters
@@ -372,7 +380,8 @@ class MembershipChanger:
         if not _has_started_quorum([voter for voter in voters if id_ != voter.ID]):
             raise errors.NotEnoughStartedError
         if self._peers.active_since(id_) is None and id_ != self._replica.id:
-            return  # its removal takes no connected voter from the quorum
+            # The member is disconnected, so removing it takes no working voter from the quorum.
+            return
         if self._count_connected(voters) - 1 < 1 + (len(voters) - 1) // 2:
             raise errors.UnhealthyError
 
@@ -387,7 +396,7 @@ class MembershipChanger:
             for member in members
         )
 
-    # Calls from other members, and from processes that are about to join.
+    # The methods below serve other members, and processes that are about to join.
 
     async def _serve_promote(self, _member: int, body: bytes) -> bytes:
         if len(body) != _MEMBER_ID.size:
@@ -413,7 +422,9 @@ def _has_started_quorum(voters: Sequence[Member], *, joining: bool = False) -> b
     """
     started = sum(bool(voter.name) for voter in voters)
     if joining and started == 1 and len(voters) == 2:
-        return True  # otherwise a cluster of one could never grow
+        # Allow adding a second voter, although one started member of two is no quorum. Otherwise a
+        # single-member cluster could never grow.
+        return True
     return started >= len(voters) // 2 + 1
 
 

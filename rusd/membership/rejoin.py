@@ -90,7 +90,8 @@ class RejoinServer:
         urls = sorted_peer_urls(request.peer_urls)
         if not self._is_enabled and self._resolutions.invitation(urls) is None:
             return pb.RejoinResponse(code=pb.DISABLED, detail="--auto-rejoin is false")
-        # Safety: an outdated member list must not decide which member is removed.
+        # Safety: confirm with a quorum that the local member list is current. An outdated list
+        # could make this request remove the wrong member.
         if not await self._confirm_quorum():
             return pb.RejoinResponse(
                 code=pb.NO_QUORUM,
@@ -112,8 +113,11 @@ class RejoinServer:
                 detail = f"member {id_:x} is connected, so its data is not lost"
                 return pb.RejoinResponse(code=pb.MEMBER_CONNECTED, detail=detail)
             if id_ in self._membership.members and not lost.clientURLs:
-                return self._granted_response()  # the slot is unused: an earlier response was lost
-        # Safety: otherwise any peer could have another member removed.
+                # The member at these URLs has never started, as when the response to an earlier
+                # rejoin request was lost. The requester can take that member ID.
+                return self._granted_response()
+        # Safety: check that the requester really listens at these peer URLs. Otherwise any peer
+        # could have another member removed.
         if (mismatch := await self._check_token(request.token, urls)) is not None:
             return pb.RejoinResponse(code=pb.TOKEN_MISMATCH, detail=mismatch)
         try:

@@ -67,12 +67,14 @@ class RemovalHandler:
         """
         self._peers_reporting_removal.add(member)
         membership = self._membership
-        # A read replica may be down for long, so its report is not waited for.
+        # A read replica may be down for a long time, so read replicas do not count towards the
+        # number of peers that must report the removal.
         others = {each.ID for each in (*membership.voters, *membership.learners)}
         others.discard(membership.local_id)
         if membership.is_removed:
             self._start_removal_task()
-        # Safety: one peer with another history must not stop this member.
+        # Safety: require reports from two peers, if there are that many. A single peer with a
+        # divergent Raft log must not stop this member.
         elif len(self._peers_reporting_removal) >= min(2, len(others)):
             self._loop.call_later(2 * self._election_timeout_s, self._exit_if_leaderless)
 

@@ -87,7 +87,7 @@ class CorruptionRepair:
         """Stops polling, and cancels a repair step in progress."""
         self._periodic.stop()
 
-    # The corrupt member.
+    # The side of the corrupt member, which requests its replacement.
 
     async def _poll(self) -> None:
         if self._health.corruption_reporter.found and not self._membership.is_removed:
@@ -118,7 +118,7 @@ class CorruptionRepair:
         except (PeerCallError, PeerUnreachableError, TimeoutError, DecodeError):
             return "the leader is unreachable"
 
-    # The leader.
+    # The side of the leader, which checks the request and replaces the member.
 
     async def _serve_replace(self, member: int, _body: bytes) -> bytes:
         async with self._lock:

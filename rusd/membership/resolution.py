@@ -134,7 +134,9 @@ class ResolutionStore:
             async with asyncio.timeout(_PROPOSAL_TIMEOUT_S):
                 await waiter.failure
         if self._membership.resolution.id == pending.id:
-            await self._flush()  # or a restart would not know of it until the log is replayed
+            # Flush the backend before deleting the file. Otherwise a restarted member would not
+            # know of the decision until it has replayed its log.
+            await self._flush()
             path = self._data_dir / _RESOLUTION_FILE
             path.unlink(missing_ok=True)
             sync_directory(path.parent)
@@ -147,5 +149,6 @@ def _write(data_dir: Path, pending: pb.Resolution) -> None:
 
 
 def _unexpired(entries: Iterable[pb.Superseded], now: float) -> list[pb.Superseded]:
-    # Safety: an old decision must not discard what was written since.
+    # Safety: decisions expire, because an old one could discard writes that the other side has
+    # accepted since the operator compared the histories.
     return [entry for entry in entries if abs(now - entry.time) < _RESOLUTION_TTL_S]

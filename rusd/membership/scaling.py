@@ -143,7 +143,9 @@ def next_scaling_step(
     leaving = voters.surplus(state.members)
     for member in (*leaving, *(read_replicas.surplus(state.members) if read_replicas else ())):
         if member.isLearner:
-            return RemoveMember(member)  # it has no vote, and no write depends on its copy
+            # A learner can be removed without checks: it has no vote, and no write depends on its
+            # copy.
+            return RemoveMember(member)
     if not leaving:
         return AddLearner(missing[0]) if missing else None
     if missing:
@@ -153,7 +155,7 @@ def next_scaling_step(
         )
     # Safety: the remaining voters must be able to form a quorum.
     _check_remaining_voters(state, staying)
-    # A failed voter goes first: removing a working one before it could cost the quorum.
+    # Remove a failed voter first, because removing a working one before it could cost the quorum.
     member = min(leaving, key=lambda each: each.ID in state.serving_ids)
     leader = next((each for each in leaving if state.leader_id == each.ID), None)
     return RemoveMember(member) if leader is None else MoveLeader(leader, staying[0])
@@ -255,8 +257,8 @@ class Scaler:
                 except ScalingError as error:
                     read_errors[member.ID] = str(error)
                 else:
-                    # Safety: another process may listen at the URL, such as the member's
-                    # replacement.
+                    # Safety: count the member as serving only if the response has its IDs. Another
+                    # process, such as the member's replacement, may listen at its client URL.
                     if (header.cluster_id, header.member_id) == (cluster_id, member.ID):
                         serving.append(member)
         urls = [url for member in serving for url in member.clientURLs] or self._endpoints
@@ -270,14 +272,17 @@ class Scaler:
         )
 
     def _apply(self, step: ScalingStep, state: ClusterState, voters: PodSet) -> None:
-        # A member that is being removed may exit before it responds.
+        # Send the change to a member that stays. A member that is being removed may exit before it
+        # responds.
         urls = [
             url
             for ordinal, member in voters.members_by_ordinal(state.members).items()
             if ordinal < voters.count and member.ID in state.serving_ids
             for url in member.clientURLs
         ][:1] or self._endpoints
-        self._disconnect()  # so that the server is identified immediately before the change
+        # Reconnect, so that `log_in_to_rusd` checks immediately before the change that the server
+        # is rusd and not etcd.
+        self._disconnect()
         match step:
             case AddLearner(peer_url):
                 request = rpc.MemberAddRequest(peerURLs=[peer_url], isLearner=True)
@@ -308,7 +313,9 @@ class Scaler:
             try:
                 if url not in self._sessions:
                     connection = self._connect(url)
-                    self._sessions[url] = connection, ()  # so that a failed login closes it
+                    # Register the connection before logging in, so that it is closed if the login
+                    # fails.
+                    self._sessions[url] = connection, ()
                     self._sessions[url] = connection, log_in_to_rusd(connection, *self._credentials)
                 connection, token = self._sessions[url]
                 body = connection.call(
@@ -322,7 +329,9 @@ class Scaler:
             except (OSError, StatusError) as error:
                 cause = error
                 reason = f"{url}: {error.details if isinstance(error, StatusError) else error}"
-                if url in self._sessions:  # a Service may pick another pod for a new connection
+                # Drop the failed connection. For a new one, a Kubernetes Service may pick another
+                # pod.
+                if url in self._sessions:
                     self._sessions.pop(url)[0].close()
         raise ScalingError(f"{method.path.rpartition('/')[2]} failed: {reason}") from cause
 

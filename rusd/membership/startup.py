@@ -53,7 +53,9 @@ from rusd.statemachine.epochs import EMPTY_CLUSTER_EPOCH
 
 _TOKEN_BYTES: Final = 16
 _REJOIN_TIMEOUT_S: Final = 30.0
-"""Covers a read, a call back and two membership changes, each with its own timeout."""
+"""The timeout of a rejoin request, in seconds. It covers the peer's linearizable read, its call
+back for the token, and two membership changes, each with its own timeout.
+"""
 _OWN_NAME_TIMEOUT_S: Final = 30.0
 """How long a new member waits for its own name to resolve, as in etcd."""
 _FAST_POLL_INTERVAL_S: Final = 0.1
@@ -136,7 +138,8 @@ class StartupProcedure:
         elif local.data_state is not DataDirState.ACTIVE:
             self._add_targets(local.summary.peers)
         if not self._probe_targets:
-            # Most starts need no peer, and do not open the peer port twice.
+            # Most starts can be decided without probing any peer. They return here, which avoids
+            # opening the peer port once for the startup and again for the member.
             match decision.decide_startup_action(local, config, (), 0.0):
                 case Resume() if not decision.must_verify_join_target(local, config):
                     return None
@@ -152,8 +155,9 @@ class StartupProcedure:
         return identity_or_none
 
     async def _wait_for_own_names(self) -> None:
-        """Waits for the records with which `check_bootstrap` compares two forms of this member's
-        URLs. An orchestrator may publish them only after it has started the process.
+        """Waits until DNS resolves the host names in this member's peer URLs, which
+        `check_bootstrap` needs to compare `--initial-advertise-peer-urls` with `--initial-cluster`.
+        An orchestrator may publish the names only after it has started the process.
         """
         advertised = {url.text for url in self._config.initial_advertise_peer_urls}
         differing = sorted(advertised.symmetric_difference(self._own_urls))
@@ -174,7 +178,8 @@ class StartupProcedure:
             if self._adopt_conflict_resolution(replies):
                 continue
             if not self._probe_targets.keys() <= {reply.urls for reply in replies}:
-                continue  # a member made contact during the probes
+                # A new peer contacted this process during the probes. Probe it too before deciding.
+                continue
             try:
                 action = self._decide(replies, elapsed)
                 while isinstance(action, Rejoin):
@@ -204,10 +209,11 @@ class StartupProcedure:
             await asyncio.sleep(_FAST_POLL_INTERVAL_S if is_early else _SLOW_POLL_INTERVAL_S)
 
     def _decide(self, replies: Sequence[ProbeResult], elapsed_s: float) -> decision.StartupAction:
-        """Returns the next action, but waits if that may rest on a failed lookup.
+        """Returns the next startup action, or `Wait` if a failed DNS lookup may have led to the
+        wrong one.
 
-        The name of a dead member may never resolve again. So only a bootstrap, which would serve
-        an empty keyspace beside the real cluster, waits without a limit.
+        The name of a dead member may never resolve again. So only a bootstrap, which would serve an
+        empty keyspace beside the real cluster, waits without a limit.
         """
         action = decision.decide_startup_action(self._local_state, self._config, replies, elapsed_s)
         failure = next((each.lookup_error for each in replies if each.lookup_error), "")
@@ -229,7 +235,7 @@ class StartupProcedure:
                 found.append(None)
         return found
 
-    # Probing.
+    # The methods below probe the peers.
 
     @property
     def _own_urls(self) -> PeerUrls:
@@ -351,7 +357,7 @@ class StartupProcedure:
         )
         return True
 
-    # Acting.
+    # The methods below carry out the startup actions.
 
     async def _rejoin(
         self, replies: Sequence[ProbeResult], target: ProbeResult
@@ -417,7 +423,7 @@ class StartupProcedure:
             write = self._log.warn if reasons or wait.needs_attention else self._log.info
             write(wait.reason, reasons=reasons)
 
-    # Responding.
+    # The methods below serve peers' requests while this process waits to start.
 
     @asynccontextmanager
     async def _listen_for_peers(self) -> AsyncIterator[None]:
@@ -451,7 +457,8 @@ class StartupProcedure:
         disk = self._local_state.data_state
         summary = self._local_state.summary
         state = pb.ProcessState(
-            # A member with unusable data must not count as empty in a bootstrap.
+            # Report unusable data as RETIRED and not as EMPTY, or the other members could bootstrap
+            # a new cluster with this one.
             phase=_PHASE_BY_DISK_STATE.get(disk, pb.RETIRED),
             name=self._config.name,
         )

@@ -108,7 +108,8 @@ class UpgradeFinalizer:
         """Seconds until this member, as the leader, finalizes the upgrade; None if no countdown is
         running.
         """
-        # Safety: finalization ends the chance of a rollback, so it must be enabled and due.
+        # Safety: finalization makes a rollback impossible, so it happens automatically only if
+        # --upgrade-finalize is set and the countdown is running.
         if self._countdown_started_at is None or not self._delay_s:
             return None
         return max(0.0, self._countdown_started_at + self._delay_s - self._loop.time())
@@ -158,7 +159,8 @@ class UpgradeFinalizer:
         """
         level = self._common_feature_level()
         if not level:
-            # This includes read replicas: one that missed PREPARE could still be rolled back.
+            # Read replicas must be reachable too. One that missed the PREPARE RPC could still be
+            # rolled back to a version that cannot apply the new level's entries.
             unreachable = ", ".join(
                 self._membership.members[each].name or f"{each:x}"
                 for each in self._other_member_ids()
