@@ -197,7 +197,9 @@ class Archiver:
         self._leader_or_settings_changed.set()
         raw = self._replica.raw
         applied = self._context.keyspace.consistent_index.log_index
-        if self._tasks and raw.commit == applied:  # a quorum has just confirmed this leader
+        if self._tasks and raw.commit == applied:
+            # The leader has applied everything that is committed, and a quorum has just confirmed
+            # it, so this member is up to date as of now.
             self._context.commit_times.confirm_up_to_date(self._now())
 
     async def _restart_on_error(self, job: Callable[[], Awaitable[None]]) -> None:
@@ -218,7 +220,7 @@ class Archiver:
                 await self._leader_or_settings_changed.wait()
         self._leader_or_settings_changed.clear()
 
-    # Reports.
+    # The archive's status, for status reports and `rusd doctor`.
 
     def report(self) -> Archive | None:
         """Returns the archive's status (URL, newest restorable point, failures) as this member
@@ -269,7 +271,7 @@ class Archiver:
         if self._session is not None:
             yield from self._session.findings()
 
-    # Settings.
+    # Agreeing on the cluster's archive settings, and recording commit times.
 
     async def _agree_on_settings(self) -> None:
         """Runs forever, and periodically tries to update the cluster's archive settings while they
@@ -299,7 +301,8 @@ class Archiver:
         is_complete = all(flags.get(voter.ID) is not None for voter in membership.voters)
         if not current.url and not is_complete and waited_s < _INITIAL_FLAGS_TIMEOUT_S:
             return
-        # A learner's key counts, but it cannot change the settings of the cluster that it joins.
+        # Only a learner's encryption key counts. Its other flags are ignored, so that a joining
+        # member cannot change the archive settings of its new cluster.
         known = [
             pb.Settings(key_id=each.key_id) if member in learners else each
             for member, each in flags.items()
@@ -343,7 +346,7 @@ class Archiver:
                     self._context.commit_times.confirm_up_to_date(started_at)
             await asyncio.sleep(max(0.0, started_at + _TICK_S - self._now()))
 
-    # Writing, or following the member that does.
+    # Writing the archive as the leader, or testing access to it as a follower.
 
     async def _run_role(self) -> None:
         """Runs `_lead` while this member is the leader and `_follow` otherwise. Restarts that task
@@ -370,7 +373,8 @@ class Archiver:
                 self._local_failure = ""
 
     def _role(self) -> tuple[pb.Settings, bool, int]:
-        # A standby's partly seeded keyspace is not a state that anyone should restore.
+        # A standby does not write the archive until its copy is complete, because a partly seeded
+        # keyspace must never be restored.
         is_leading = self._replica.is_ready_leader and self._context.role.has_complete_copy
         return self.settings, is_leading, self._replica.raw.term if is_leading else 0
 
@@ -394,20 +398,21 @@ class Archiver:
         if self._client is None or self._client.url != settings.url:
             if self._client is not None:
                 self._client.close()
-            # Once the cluster has used a directory, its absence means that it is not mounted.
+            # Create a `file://` directory only if the cluster has never archived to it. Otherwise a
+            # missing directory means that its volume is not mounted.
             may_create = self._requested_settings.url == settings.url != self._timeline.url
             self._client = StoreClient(self._context, settings.url, may_create)
         return self._client, keyring
 
     async def _lead(self, settings: pb.Settings) -> None:
         if differing_flags(settings, self._requested_settings):
-            await (
-                self._settings_proposal_attempted.wait()
-            )  # a copied disk must not write to the original's URL
+            # Let this member propose its own flags first. A member that was started from a copy of
+            # another cluster's disk must not write to that cluster's archive.
+            await self._settings_proposal_attempted.wait()
         if self._local_failure and not self._replica.is_only_voter:
-            await asyncio.sleep(
-                3 * _TICK_S
-            )  # it may see a different store: first try a leader transfer
+            # This member has recently been unable to use the archive, perhaps because it sees a
+            # different store at the URL. Give a leader transfer time to happen first.
+            await asyncio.sleep(3 * _TICK_S)
         backoff = Backoff(_TICK_S / 4, self._limits.max_backoff_s, self._context.environment.random)
         while True:
             started_at = self._now()
@@ -500,12 +505,13 @@ class Archiver:
     def _set_local_failure(self, error: ArchiveError | StoreError | None) -> None:
         reason = str(error or "")
         if reason and reason != self._local_failure:
-            # A failed request may be an outage of the store, for which the leader warns too.
+            # A failed request is only a warning, because it may be an outage of the whole store,
+            # which the leader reports too. Other errors are this member's own.
             log = self._log.warn if isinstance(error, StoreError) else self._log.error
             log("this member cannot write the cluster's archive", reason=reason)
         self._local_failure = reason
 
-    # Status.
+    # Copying the archive's status from the leader to the followers, and logging its changes.
 
     async def _supervise(self) -> None:
         while True:
@@ -557,7 +563,9 @@ class Archiver:
     async def _serve_status(self, _member: int, body: bytes) -> bytes:
         request = pb.StatusRequest.FromString(body)
         if request.stopping_at_index:
-            # This member will archive what it has applied, at the latest when it stops itself.
+            # The requester is shutting down, and relies on this leader to archive its changes. That
+            # is safe only if the leader has applied them and can still write: it archives what it
+            # has applied, at the latest when it shuts down itself.
             applied = self._context.keyspace.consistent_index.log_index
             if not self._is_started or self._local_failure or applied < request.stopping_at_index:
                 raise PeerCallError("this member may not archive these changes")
@@ -575,7 +583,7 @@ class Archiver:
         error = self._status.failure if self._session is None else self._session.store_error
         return bool(error and self._replica.is_ready_leader and self.settings.url)
 
-    # Shutdown.
+    # Archiving the remaining changes when the member shuts down.
 
     async def stop(self) -> None:
         """Archives what this member has applied, within `_FLUSH_TIMEOUT_S`, and stops the tasks."""
@@ -586,7 +594,8 @@ class Archiver:
             errors: list[str] = []
             try:
                 async with asyncio.timeout(_FLUSH_TIMEOUT_S):
-                    # Safety: otherwise the archive would lack the last writes.
+                    # Safety: upload the remaining changes before stopping, or the archive would
+                    # lack the last writes.
                     await self._flush(errors)
             except TimeoutError:
                 errors.append(self._status.failure or "the object store is too slow")
@@ -603,7 +612,9 @@ class Archiver:
         for task in tasks:
             task.cancel()
         if self._client is not None:
-            self._client.close()  # threads that wait for the store hold up the tasks
+            # Close the store before awaiting the tasks. Threads that are blocked on the store would
+            # otherwise hold them up.
+            self._client.close()
             self._client = None
         await asyncio.gather(*tasks, return_exceptions=True)
 
@@ -632,7 +643,9 @@ class Archiver:
 
                 arguments = settings, keyring, self._clocks, self._status
                 return await flush_without_leader(context, client, *arguments)
-            except ConflictError:  # other members are stopping too
+            except ConflictError:
+                # Another member that is shutting down has written the segment first. Retry after a
+                # random delay.
                 await asyncio.sleep(context.environment.random.uniform(0, _TICK_S / 4))
             except _WRITE_ERRORS as error:
                 return errors.append(str(error))

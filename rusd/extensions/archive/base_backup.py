@@ -51,7 +51,8 @@ async def take_base_backup(
                 follows_gap=follows_gap,
             )
         )
-        # Only the writer that has won this sequence number may use it in a name.
+        # The backup's object names contain this segment's sequence number. Wait for the segment's
+        # upload, which proves that no other writer has taken that number.
         await spool.wait_uploaded(manifest.sequence)
         await client.run(partial(_upload, backup, manifest, key))
     return manifest
@@ -70,14 +71,17 @@ def _upload(backup: OpenBackup, manifest: pb.Header, key: ArchiveKey, store: Obj
     manifest.content.CopyFrom(
         pb.Content(size=hashed.size, sha256=hashed.digest.digest(), raw_size=source.size)
     )
-    # Later checks trust the data while it has this version.
+    # Record the object's version. Periodic checks trust the snapshot data as long as its version is
+    # unchanged, and so need not download it each time.
     manifest.base.version = store.stat(name).version
     try:
         verify_base_backup_data(store, name, manifest.content)
     except InvalidObjectError:
         store.delete([name])
         raise
-    with suppress(ObjectExistsError):  # a retry, or a forgery that the next check finds
+    # An existing manifest comes from a retry of this upload, or is a forgery that the next periodic
+    # check detects.
+    with suppress(ObjectExistsError):
         store.create(manifest_name(*name_parts), sign_and_serialize(manifest, key)[1])
 
 

@@ -157,7 +157,8 @@ def follow_chain(
             raise GapError(
                 reason or f"segment {next_sequence} of timeline {listing.timeline} is missing"
             )
-        # The writer may have merged objects since they were listed.
+        # The next segment was not found. List again before reporting a gap, because the writer may
+        # have merged its object into a larger one since the last listing.
         objects = list_segments(store, listing.timeline, next_sequence)
         relisted_at = next_sequence
 
@@ -306,7 +307,8 @@ class Catalog:
         parent = self.parent_of(timeline)
         if parent is None or timeline.header is None or parent.listing.unreadable_reason:
             return None
-        # Later objects must provably be invalid. Their names alone prove nothing either way.
+        # Objects beyond the point of supersession are acceptable only if they were read and found
+        # invalid. Their names alone prove nothing, because anyone could have created them.
         last = timeline.header.parent.superseded_at
         later = sum(each.last > last for each in parent.listing.objects)
         is_whole = bool(last) and (
@@ -317,7 +319,8 @@ class Catalog:
                 and parent.header.sequence <= last
             )
         )
-        # Safety: a parent that has grown since has writes that its successor lacks.
+        # Safety: a parent timeline that has grown since it was superseded has writes that its
+        # successor lacks, so it must remain a candidate for restores.
         return parent if is_whole else None
 
     def candidate_timelines(self) -> list[StoredTimeline]:

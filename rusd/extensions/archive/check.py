@@ -135,7 +135,9 @@ class ChainChecker:
         """
         self._scrub_budget_bytes = min(self._scrub_budget_bytes, 0) + _SCRUB_BYTES_PER_CHECK
         base = self._verified_base
-        candidates: list[tuple[str | None, _CachedVerification[Any]]] = []  # None: the base backup
+        # Each candidate is a segment object's name, or None for the base backup, with its cached
+        # result.
+        candidates: list[tuple[str | None, _CachedVerification[Any]]] = []
         if base is not None and base.size <= _MAX_SCRUBBED_BASE_BACKUP_BYTES:
             candidates.append((None, base))
         candidates += self._verified_segments.items()
@@ -163,7 +165,8 @@ class ChainChecker:
         return base
 
     def _fetch(self, store: ObjectStore, base: Header, listed: ArchiveObject) -> FetchedSegments:
-        # `follow_chain` must see where the base backup's first and last segments start and end.
+        # The cache collapses runs of segments into ranges. Split those ranges where the base
+        # backup's segments begin and end, because `follow_chain` checks these boundaries.
         starts = {base.base.first_sequence, base.sequence + 1}
         starts = {each for each in starts if listed.first < each <= listed.last}
         name = listed.info.name

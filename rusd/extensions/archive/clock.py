@@ -90,9 +90,9 @@ class CommitTimes:
                 break
             if interval.last_index <= last:
                 intervals.append(interval)
-        if (
-            intervals and (oldest := intervals[-1]).after_index > after
-        ):  # older intervals were dropped
+        # If the bounded record has dropped the oldest intervals, cover their entries with one
+        # interval that has no lower time bound.
+        if intervals and (oldest := intervals[-1]).after_index > after:
             intervals.append(CommitInterval(after, oldest.after_index, -inf, oldest.latest_time))
         return intervals[::-1]
 
@@ -142,12 +142,14 @@ class WallClocks:
         `modified` is the Unix time that the store gave the object. `sent` and `received` are the
         monotonic times of the request and the response.
         """
-        # it may be rounded down
+        # Bound the store's clock minus the local monotonic clock. The store may have rounded
+        # `modified` down to a whole second, so the upper bound adds one.
         low = modified - received
         high = modified + 1 - sent
         known_low, known_high = self._store_offset_bounds
         if high - low > _MAX_STORE_CLOCK_UNCERTAINTY_S and low <= known_high and known_low <= high:
-            # a slow upload
+            # A slow upload gives wide bounds. They agree with the known ones, so keep the
+            # intersection instead of losing precision.
             low = max(low, known_low)
             high = min(high, known_high)
         self._store_offset_bounds = low, high

@@ -228,7 +228,9 @@ class _ErrorCapturingStream:
         pass
 
     def _call(self, method: Any, argument: object) -> Any:
-        if self.error is not None:  # pyrage repeats a failed write when it drops its buffer
+        # After a failure, do not call the stream again. pyrage repeats a failed write when it drops
+        # its buffer.
+        if self.error is not None:
             raise self.error
         try:
             return method(argument)

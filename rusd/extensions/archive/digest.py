@@ -27,7 +27,8 @@ def compute_digest(keyspace: Keyspace) -> Steps[Digest]:
     index = keyspace.consistent_index.log_index
     state = keyspace.backend.state
     digest = sha256(get(state, AUTH_ENABLED_ROW) or b"\0")
-    # A lease's row starts with its TTL. A restore changes the rest.
+    # Hash only each lease's TTL, which is at the start of its row. A restore changes the rest of
+    # the row, so the hashes would never match.
     leases = ((name, row[: U64.size]) for name, row in scan_prefix(state, ROW_PREFIX))
     prefixes = USER_PREFIX, ROLE_PREFIX, QUOTA_ROW_PREFIX
     rows = chain(leases, *[scan_prefix(state, prefix) for prefix in prefixes])

@@ -80,8 +80,8 @@ class EventBuffer(ChangeCapture):
         self._next_revision = 0
 
     def add_put(self, revision: int, packed_revision: bytes, encoded_kv: bytes) -> None:
-        # Each write to the buffer adds about 1 % to the time of a put. An encoded KeyValue already
-        # has the tag and the length of the archive's field.
+        # Write as little as possible: each write to the buffer adds about 1 % to the time of a put.
+        # `encoded_kv` already starts with the tag and the length of the archive's field.
         if revision != self._next_revision:
             self._write(REVISION_PREFIX + packed_revision)
         self._write(encoded_kv)

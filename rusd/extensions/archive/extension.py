@@ -23,8 +23,8 @@ from rusd.server.extension import ClientApi, Extension, Node, ReplicatedState
 from rusd.server.metrics.family import MetricFamily
 
 _THREADS: Final = 8
-"""Uploads, checks, retention and a base backup may all be blocked on the object store at once, and
-compression must still run.
+"""The size of the archive's thread pool. Uploads, checks, retention and a base backup may all be
+blocked on the object store at once, and compression must still run.
 """
 
 
@@ -42,8 +42,10 @@ class ArchiveExtension(Extension):
         self._open_store = open_store
         self._limits = limits
         self._keyring = load_keyring(config)
-        if self._keyring is not None:  # now, because an upgrade may replace the files
-            with suppress(ImportError):  # the archiver reports missing packages
+        if self._keyring is not None:
+            # Import the archive writer now instead of at first use, because an upgrade may replace
+            # its files on disk. If a package is missing, the archiver reports that later.
+            with suppress(ImportError):
                 import_leader_modules()
 
     def attach(self, state: ReplicatedState, node: Node, environment: Environment) -> None:

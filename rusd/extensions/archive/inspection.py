@@ -58,7 +58,8 @@ def inspect_timeline(catalog: Catalog, timeline: StoredTimeline, now: float) -> 
     )
     age_s = inf
     if newest is not None and newest.complete_until:
-        # A label from a clock that was ahead must not make the point look recent.
+        # Limit the segment's timestamp to the store's time of the last upload. A timestamp from a
+        # member's clock that was ahead would make the recovery point look recent.
         stored = max(each.info.modified for each in listing.objects)
         age_s = now - min(newest.complete_until / 1000, stored + 1)
     failure = listing.unreadable_reason or result.failure
@@ -101,7 +102,9 @@ def check_deletable(catalog: Catalog, timeline: StoredTimeline, now: float) -> N
     minutes, or no other timeline in the archive can be restored.
     """
     written = max((each.info.modified for each in timeline.listing.objects), default=-inf)
-    if timeline.header is not None:  # the store's clock may be behind
+    if timeline.header is not None:
+        # Use the writer's own clock too. If the store's clock is behind, a timeline that is still
+        # being written would look abandoned.
         written = max(written, timeline.header.clock_time / 1000)
     if now - written < ARCHIVE_LIMITS.max_recovery_point_age_s:
         raise ArchiveError(

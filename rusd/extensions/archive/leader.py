@@ -189,7 +189,7 @@ class ArchiveSession:
                 self._errors_by_task[name] = str(error)
                 await asyncio.sleep(self._limits.retry_interval_s)
 
-    # Status.
+    # The archive's health, as this session knows it.
 
     @property
     def _is_chain_intact(self) -> bool:
@@ -279,7 +279,7 @@ class ArchiveSession:
                 "Synchronize both clocks with NTP",
             )
 
-    # Segments.
+    # Batching changes into segments, and hashing the state that they lead to.
 
     async def _write_segments_periodically(self) -> None:
         await self._writer.start()
@@ -321,7 +321,7 @@ class ArchiveSession:
                     max(interval, self._limits.min_digest_interval_s), _MAX_DIGEST_INTERVAL_S
                 )
 
-    # Checks.
+    # Checking that the uploaded objects can be restored.
 
     async def _check_periodically(self) -> None:
         await self._check()
@@ -345,7 +345,8 @@ class ArchiveSession:
                 and hashes.get(newest.header.sequence, newest.header_hash) != newest.header_hash
             ):
                 raise ConflictError(f"another process has written to {self._timeline.name}")
-            # Safety: no later segment reveals a lost tail as a gap.
+            # Safety: report uploaded segments that have vanished from the end of the timeline. No
+            # later segment follows them, so the chain check sees no gap.
             if result.last_sequence < own and not result.failure:
                 missing = f"segment {result.last_sequence + 1} and later ones are missing"
                 result = replace(result, failure=missing)
@@ -388,7 +389,7 @@ class ArchiveSession:
             self._base_backup_requested.set()
         self.update_status()
 
-    # Base backups.
+    # Taking base backups, and running test restores.
 
     async def _take_base_when_due(self) -> None:
         await self._base_backup_requested.wait()
@@ -414,7 +415,9 @@ class ArchiveSession:
             index=manifest.end.index,
             revision=manifest.end.revision,
         )
-        if not self._is_chain_intact:  # a store that loses objects gets one base backup per check
+        if not self._is_chain_intact:
+            # Even the new base backup cannot be restored. Wait, so that a store that loses objects
+            # does not cause one base backup after another.
             await asyncio.sleep(self._limits.check_interval_s)
 
     async def _run_test_restore(self) -> None:
@@ -434,7 +437,7 @@ class ArchiveSession:
         else:
             context.log.info("the archive's test restore succeeded", result=result)
 
-    # Retention.
+    # Applying the retention policy: deleting expired objects and merging small ones.
 
     async def _apply_retention(self) -> None:
         keep = self._settings.keep
@@ -448,7 +451,9 @@ class ArchiveSession:
         try:
             self._other_candidate_timelines, listing = await self._client.run(self._list_timelines)
         except ListingLimitError as error:
-            self._errors_by_task["listing"] = str(error)  # a restore would fail too
+            # A restore could not list the archive either, so report this as a failure of the whole
+            # archive, and not only of its retention.
+            self._errors_by_task["listing"] = str(error)
             raise
         self._errors_by_task.pop("listing", None)
         self._status.size_excluding_own_writes = listing.size - written
@@ -496,7 +501,8 @@ class ArchiveSession:
         return min(kept, default=0) / 1000, len(expired) + merged
 
     def _delete(self, store: ObjectStore, names: list[str]) -> None:
-        # Canceling a task does not stop its thread, and the timeline may now be another cluster's.
+        # This runs on a thread, which continues after its task is canceled. Once the session has
+        # stopped, the timeline may belong to another cluster, so nothing may be deleted.
         if self._is_stopped:
             raise ArchiveError("this member no longer writes the timeline")
         store.delete(names)

@@ -69,7 +69,9 @@ class QueryClient:
             self.stop()
             raise QueryError(f"the archive could not be read: {error!r}") from None
         except asyncio.CancelledError:
-            self.stop()  # its response would be taken for the next one
+            # Stop the worker, or its response to this cancelled query would be taken for the
+            # response to the next one.
+            self.stop()
             raise
         finally:
             self._waiting -= 1

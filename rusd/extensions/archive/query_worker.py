@@ -215,7 +215,8 @@ class ArchivedKeyRange:
             raise GapError(
                 f"the archive has a gap after revision {history.last_revision}: {reason}"
             )
-        # An idle cluster's archive ends up to a minute ago, and still has all changes of keys.
+        # An idle cluster's archive ends up to a minute ago. If it has the cluster's current
+        # revision, no key has changed since, so it can serve a later time too.
         if target.time_ms is None or history.last_revision < current_revision:
             raise TargetError(f"the archive ends at {describe_end(chain.last_header)}")
         return history, history.last_revision
@@ -241,7 +242,9 @@ class ArchivedKeyRange:
         """Returns the user who wrote a revision; empty if that is not known."""
         for history in reversed(self._histories):
             at = bisect_right(history.revision_authors, revision, key=itemgetter(0))
-            if at and revision <= history.last_revision:  # the author may change in a gap
+            # Use a history only for the revisions that it covers, because another user may have
+            # written those in the gap after it.
+            if at and revision <= history.last_revision:
                 _, author = history.revision_authors[at - 1]
                 return author
         return ""
@@ -318,7 +321,9 @@ class QueryServer:
         ):
             return cached
         del cached
-        self.close()  # its memory is needed
+        # Free the cached history before loading the next, so that both are never in memory
+        # together.
+        self.close()
         catalog = Catalog(self._store, self._keyring)
         self._cached = ArchivedKeyRange(catalog, self._timeline, start, end, since)
         return self._cached
@@ -331,7 +336,9 @@ class QueryServer:
             if not cached.reaches(target):
                 return False
             if request.after_key:
-                return True  # only the first page's `later` matters
+                # Only the first page needs the next change's revision (`later`), so newer archived
+                # changes cannot affect a later page.
+                return True
             history, revision = cached.locate(target, current_revision)
             _, later = history.adjacent_revisions(revision)
             return later != 0
@@ -368,7 +375,8 @@ class QueryServer:
             if event.revision <= (since.revision or _MAX_REVISION) and (
                 since.time_ms is None or 1000 * archived.time_of(event.revision) <= since.time_ms
             ):
-                break  # this was the key's state at the target
+                # This event was the key's state at `since`, so older events are not needed.
+                break
         return response
 
 
@@ -394,7 +402,8 @@ def _recovery_target(point: pb.HistoryPoint) -> RecoveryTarget:
 def main(url: str, key_file: str, timeline: str) -> None:
     """Serves queries until stdin is closed."""
     with TemporaryDirectory(prefix="rusd-archive-") as directory:
-        # Backups are decrypted there: nothing may remain when the member terminates this process.
+        # Backups are decrypted into temporary files. Keep them all in one directory, which is
+        # deleted when the member terminates this process.
         tempfile.tempdir = directory
         signal.signal(signal.SIGTERM, lambda *_: _clean_up_and_exit(directory))
         _serve(url, key_file, timeline)
@@ -403,7 +412,9 @@ def main(url: str, key_file: str, timeline: str) -> None:
 def _clean_up_and_exit(directory: str) -> NoReturn:
     """Deletes `directory` and exits immediately, without waiting for downloads."""
     moved = f"{directory}-old"
-    os.rename(directory, moved)  # so that they cannot create more files
+    # Rename the directory first, so that the download threads cannot create more files in it while
+    # it is being deleted.
+    os.rename(directory, moved)
     rmtree(moved, ignore_errors=True)
     os._exit(0)
 

@@ -110,7 +110,8 @@ class RecoveryTarget:
         """
         newest = bases[::-1]
         if (revision := self.revision) is not None:
-            # One with exactly this revision may have later changes of leases and users.
+            # Try a base backup with exactly the target revision last. It may include changes to
+            # leases and users that were made after that revision was written.
             before = [each for each in newest if each.manifest.end.revision < revision]
             return before + [each for each in bases if each.manifest.end.revision == revision]
         if (index := self.index) is not None:
@@ -146,7 +147,8 @@ class RecoveryPoint:
         """
         if row.index != self.index:
             return row.index < self.index
-        # Safety: one log entry can have several revisions, and rows after the target.
+        # Safety: one log entry can contain several requests. If the restore stops within the entry,
+        # the rows that were written after the target revision must be left out.
         return self.is_whole_entry or row.next_revision <= self.revision
 
     def __str__(self) -> str:
@@ -255,7 +257,8 @@ class BackupChain:
                 for segment in segments:
                     header = segment.header
                     reached = segment.header.sequence
-                    # A new writer voids the partial segments that it finds with an empty segment.
+                    # A new writer starts with an empty segment, which invalidates the partial
+                    # segments of a batch that the previous writer left incomplete.
                     if not header.is_partial and header.end == header.start:
                         pending = []
                     if segment.payload:
@@ -268,7 +271,9 @@ class BackupChain:
                     if reached >= manifest.sequence:
                         self.last_header = header
                         if target.is_reached(header):
-                            # If the clock has jumped over the target, see whether it comes back.
+                            # If the timestamps have jumped past the target time, the clock may have
+                            # been wrong. Download as far again beyond the jump, so that
+                            # `_has_clock_jumped_back` can see a correction.
                             horizon = horizon or 2 * header.time - (target.time_ms or header.time)
                             if header.time >= horizon:
                                 break
@@ -289,7 +294,9 @@ class BackupChain:
         """
         data = self.base.data_object
         content = self.base.manifest.content
-        needed = content.size + 2 * content.raw_size  # with the data directory that follows
+        # Reserve space for the stored backup, its decompressed copy, and the data directory that
+        # the restore then creates.
+        needed = content.size + 2 * content.raw_size
         if needed > shutil.disk_usage(self._directory).free:
             raise ArchiveError(
                 f"the base backup needs {needed:,} bytes in {self._directory.parent}"
@@ -382,7 +389,8 @@ class BackupChain:
         if target.time_ms is not None:
             return self._locate_time(target.time_ms)
         if target == NEWEST_TARGET:
-            # Safety: stopping at a gap would silently lose the later writes.
+            # Safety: a chain with a gap does not reach the newest point. Restoring up to the gap
+            # would silently lose the later writes.
             return None if self.gap_reason else recovery_point_at_end(self.last_header)
         if target.is_reached(self.base.manifest):
             return recovery_point_at_end(self.base.manifest)
@@ -408,7 +416,8 @@ class BackupChain:
         manifest = self.base.manifest
         point = recovery_point_at_end(manifest)
         after = None
-        # The changes after `point`, of which `after` is the first, were committed later than this.
+        # `current_until` is a time before which no change after `point` was committed. `after` will
+        # hold the first such change.
         current_until = manifest.complete_until
         for group in self._groups:
             if group.header.sequence <= manifest.sequence:
@@ -528,7 +537,8 @@ def prepare_recovery(
                 problems.append(str(error))
                 continue
             lost = f"all changes after {describe_end(chain.last_header)} are lost"
-            # A base backup at exactly the target revision comes last, and may lose nothing.
+            # Keep this result as a fallback, but continue. A base backup at exactly the target
+            # revision is tried last, and may lose nothing.
             lossy = PreparedRecovery(
                 chain, recovery_point_at_end(chain.last_header), [*problems, lost]
             )
@@ -634,7 +644,8 @@ class PointInTimeBackup(BackupReader):
     def _all_records(
         self, advance: ProgressCallback, visit: PageVisitor | None
     ) -> Iterator[RecordBatch]:
-        # A compaction may have removed the records of the base backup's last revisions.
+        # Replay the archived events only after the base backup's last revision. A compaction may
+        # have removed that revision's records, so start from the compacted revision.
         compacted = super().meta().get(schema.SCHEDULED_COMPACTION)
         last = 0 if compacted is None else schema.unpack_revision(compacted).main
         for records in super().records(advance, visit):

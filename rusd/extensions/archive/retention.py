@@ -38,12 +38,15 @@ def expired_objects(
     data.
     """
     for base in reversed(bases):
-        # Safety: either clock may have been behind, which would expire the history early.
+        # Safety: the base backup must be older than the cutoff by both the member's and the store's
+        # clock. Either may have been behind, which would expire history early.
         if max(base.manifest.base.latest_time / 1000, base.manifest_object.info.modified) <= cutoff:
             kept = base.manifest_object
-            # Safety: the recovery window needs everything from this base backup on.
+            # Safety: only objects that end before this base backup's first segment expire. The
+            # recovery window needs everything from there on.
             expired = [each.info.name for each in listing.objects if each.last < kept.first]
-            # Safety: a corrupt base backup must not replace an older one.
+            # Safety: verify this base backup's data before older ones expire. If it is corrupt,
+            # they are still needed.
             if not expired or is_intact(base):
                 return expired
     return []
@@ -81,7 +84,8 @@ def merge_segments(
         islice(leftovers.items(), _MAX_MERGES_PER_PASS),
         ((_merge(store, keyring, timeline, group), group) for group in groups),
     ):
-        # Safety: the originals are the only copy until their replacement has been read back.
+        # Safety: delete the original objects only after the merged one has been read back and
+        # verified. Until then, they are the only good copy.
         if merged is not None and not fetch_segments(store, keyring, timeline, merged).error:
             delete([each.info.name for each in covered])
             deleted += len(covered)
@@ -123,7 +127,9 @@ def _merge(
         for listed in group:
             with store.reader(listed.info.name) as source:
                 stored = source.read(listed.info.size)
-            next(read_segments(BytesIO(stored), timeline, listed, keyring))  # fails early if forged
+            # Verify each object as it is read, so that a forged one fails before more are
+            # downloaded.
+            next(read_segments(BytesIO(stored), timeline, listed, keyring))
             content.write(stored)
         content.seek(0)
         for _ in read_segments(

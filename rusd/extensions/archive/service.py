@@ -70,7 +70,7 @@ class ArchiveQueryService:
         self._query_client.stop()
 
     def _check(self, identity: AuthIdentity | None, keys: KeyRange) -> None:
-        """Current permissions apply, as they do to any read of an old revision."""
+        """Checks that the caller may read `keys` now, as for any read of an old revision."""
         self._auth_store.check(identity, READ, keys.start, keys.range_end)
 
     def _keys_at(self, call: Call[pb.KeysAtRequest]) -> Steps[bytes]:
@@ -87,7 +87,11 @@ class ArchiveQueryService:
         return response
 
     def _query(self, call: Call[Any], kind: int) -> Steps[bytes]:
-        """A query outlives a cancelled call, because stopping the worker would fail the others."""
+        """Runs a query in the worker process, and returns its serialized response.
+
+        The query continues if its call is cancelled, because stopping the worker would fail other
+        queries.
+        """
         if not self._query_client.has_archive:
             raise RejectedError(errors.NO_ARCHIVE)
 

@@ -68,7 +68,8 @@ class UploadSpool:
         async with self._changed:
             await self._changed.wait_for(lambda: not self.is_full)
         upload = Upload(segment, len(stored), stored, up_to_date_at)
-        # The usual single segment gets no file, which would delay the WAL's fsync.
+        # Only a backlog goes to temporary files. A segment that can be uploaded at once stays in
+        # memory, because writing a file for each would delay the WAL's fsync.
         if self._queue:
             upload.serialized = await self._context.run_in_thread(
                 partial(self._write_temporary_file, stored)
@@ -136,12 +137,14 @@ class UploadSpool:
         try:
             store.create(name, stored)
         except ObjectExistsError:
-            # It is this writer's own object if only the response to an earlier attempt was lost.
+            # The existing object is this writer's own if only the response to an earlier attempt
+            # was lost. Compare the contents to tell.
             with store.reader(name) as existing:
                 if existing.read(len(stored)) != stored:
                     raise ConflictError(f"another process has written {name}") from None
             sent = first_sent
-        # With every upload, because a paused VM stops both of the member's clocks.
+        # Measure the store's clock with every upload. A paused VM stops both the member's wall
+        # clock and its monotonic clock, so the member cannot notice the pause locally.
         received = now()
         self._clocks.observe_store_timestamp(store.stat(name).modified, sent, received)
         if isinstance(upload.serialized, Path):

@@ -73,7 +73,9 @@ def matches_applied_log(context: ArchiveContext, end: pb.Position) -> bool:
     if end.index > context.keyspace.consistent_index.log_index:
         return False
     own = position_of(context, end.index)
-    if own is None:  # older than the journal
+    if own is None:
+        # The position is older than the journal of applied entries, so only its leader epoch can be
+        # compared.
         return context.replica.raw.position_at(end.index).epoch == end.epoch
     return own == end
 
@@ -113,8 +115,9 @@ async def take_over_archive(
     """
     timeline = current_timeline(context)
     end = await client.run(partial(read_timeline_end, keyring, timeline))
-    # A deposed leader may only be behind the segments that it has just read. After this, it has
-    # applied every entry that any member of its history can have archived before.
+    # A deposed leader may merely be behind the segments that it has just read, and would mistake
+    # them for another history. After a linearizable read, this member has applied every entry that
+    # any member of its cluster can have archived.
     await context.reads.confirm()
     if timeline != current_timeline(context) or not context.replica.is_ready_leader:
         raise ArchiveError("the leader has changed")
@@ -126,7 +129,8 @@ async def take_over_archive(
     reason = new_timeline_reason(context, timeline, settings)
     if not reason and not end.is_intact:
         reason = "the timeline's last segment is missing, corrupt or forged"
-    # Safety: appending to another history would corrupt its timeline.
+    # Safety: if the last segment does not match this member's Raft log, appending would mix two
+    # histories in one timeline.
     elif not reason and end.last_valid_segment is not None and not is_own:
         reason = "the timeline has another history: a member was rolled back or cloned"
     if reason or end.last_valid_segment is None:
@@ -168,7 +172,8 @@ async def _start_timeline(
     parent = pb.Parent(name=old.name) if old.name else old.parent
     if shared is not None and shared.last_valid_segment is not None:
         parent.shared_revision = shared.last_valid_segment.header.end.revision
-        # Safety: another incarnation may be a copy of a cluster that still runs.
+        # Safety: mark the old timeline as superseded only within the same incarnation. After a
+        # restore or a forced new cluster, the original cluster may still be writing it.
         if old.incarnation == incarnation:
             parent.superseded_at = shared.last_valid_segment.header.sequence
     new = pb.Timeline(

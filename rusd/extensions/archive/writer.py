@@ -205,19 +205,23 @@ class SegmentWriter:
             try:
                 return await self._cut(is_forced, with_digest)
             except BaseException as error:
-                self.close()  # the events that it has taken are lost
-                # The frames' iterators pin RocksDB's files, and a task's traceback can stay in a
-                # reference cycle for days.
+                # The failed cut has consumed captured events, which are now lost. Close the writer,
+                # so that no later segment silently omits them.
+                self.close()
+                # Clear the traceback's frames. Their iterators pin RocksDB's files, and a task's
+                # traceback can stay in a reference cycle for days.
                 clear_frames(error.__traceback__)
                 raise
 
     async def _wait_for_entry_boundary(self) -> None:
         keyspace = self._keyspace
         while keyspace.consistent_index.requests or keyspace.has_unwritten_changes:
-            await asyncio.sleep(_APPLY_DONE_POLL_INTERVAL_S)  # a long request is being applied
+            # A long request is still being applied, and a segment must end between two log entries.
+            await asyncio.sleep(_APPLY_DONE_POLL_INTERVAL_S)
 
     async def _cut(self, is_forced: bool, with_digest: bool) -> SegmentCut:
-        # 1. Capture everything without yielding, so that it belongs to one log position.
+        # 1. Capture the events, the journal and the header without yielding to the event loop, so
+        # that they all belong to one log position.
         context = self._context
         state = self._keyspace.backend.state
         floor = self._last_header.time
@@ -240,7 +244,7 @@ class SegmentWriter:
         up_to_date_at = context.commit_times.up_to_date_at
         writer = latest_author_row(state) if with_digest else None
         digest = self._start_digest() if with_digest else None
-        # 2. Encode it, in partial segments if it is large.
+        # 2. Encode and compress the changes. A large batch is split into partial segments.
         payload = _PayloadBuilder()
         try:
             changes = labels.encode(journal, header.start.revision, context.limits)
@@ -249,13 +253,14 @@ class SegmentWriter:
                     await self._append(self._partial_header(header), payload.take(), -inf)
                 payload.add(block)
             if writer is not None:
-                # Base backups lack these rows, and the current user may write on for days.
-                # It counts as the last change, so that no restore to an earlier point has it.
+                # Repeat the row that names the latest writing user. Base backups lack these rows,
+                # and no new one is written while the same user keeps writing. The row counts as the
+                # segment's last change, so that a restore to an earlier point omits it.
                 row = pb.Row(
                     name=writer[0], value=writer[1], index=end.index, next_revision=end.revision + 1
                 )
                 payload.add(self._compress(encode_changes(pb.Changes(state=[row]))))
-            # 3. End it with a segment that makes the position restorable.
+            # 3. Append the final segment, which makes the captured log position restorable.
             self._covered_index = end.index
             if payload.blocks or is_forced:
                 header.time = max(offsets.lower_ms(now), floor + 1)
@@ -273,7 +278,8 @@ class SegmentWriter:
             raise
         assert self._last_upload is not None
         self._last_upload.up_to_date_at = up_to_date_at
-        # Safety: a wrong clock must not reorder segments, or date one before its changes.
+        # Safety: the cut's time must be later than the previous segment's, and an upper bound by
+        # both clocks. Otherwise a wrong clock could date a base backup before its changes.
         return SegmentCut(self._last_upload, max(offsets.upper_ms(now), floor + 1), digest)
 
     def _position(self) -> pb.Position:
@@ -309,7 +315,9 @@ class SegmentWriter:
 
     def _report_gap(self, end: pb.Position) -> None:
         self.last_gap_sequence = self.sequence + 1
-        if self.sequence > 1:  # otherwise there is no base backup yet that the gap could follow
+        # Up to the timeline's first segment, there is no base backup that the gap could follow, so
+        # nothing is lost and nothing is reported.
+        if self.sequence > 1:
             self._context.remediation_log.record(
                 "archive-gap",
                 "the archive has a gap, because history was compacted before it was archived; "
@@ -350,12 +358,14 @@ class SegmentWriter:
         and returns the task.
         """
         steps = compute_digest(self._keyspace)
-        next(steps)  # the first step fixes the state that is hashed
+        # Run the first step now, because it fixes the state that is hashed.
+        next(steps)
         task = asyncio.get_running_loop().create_task(run_steps(steps, _DIGEST_PAUSE_S))
-        task.add_done_callback(lambda _: steps.close())  # releases its iterators if canceled
+        # If the task is canceled, closing the generator releases its RocksDB iterators.
+        task.add_done_callback(lambda _: steps.close())
         return task
 
-    # Events.
+    # Collecting and compressing the key-value events of a segment.
 
     def _take_events(self, end: pb.Position) -> AsyncIterator[_CompressedBlock] | None:
         """Returns the key-value events between the last segment and the position `end`, as
@@ -376,12 +386,14 @@ class SegmentWriter:
         if not is_recorded:
             self._capture = EventBuffer(self._buffer_events)
             keyspace.start_capture(self._capture)
-        # Safety: a segment must not silently omit changes that are no longer stored.
+        # Safety: if the journal has lost the position of the last segment, report a gap. A segment
+        # must not silently omit changes.
         if mark_at(keyspace.backend.state, self._covered_index) is None:
             return None
         if is_recorded:
             return self._captured_blocks(recorded)
-        # Safety: the compacted events are gone, so a segment would be incomplete.
+        # Safety: if compaction has removed events that were not captured in memory, report a gap.
+        # The segment would be incomplete.
         if keyspace.compacted_revision > start.revision:
             return None
         return self._stored_blocks(read_records(keyspace.backend, start.revision + 1, end.revision))

@@ -92,7 +92,8 @@ class Auditor:
         for connection, tag, head, message in calls:
             request: Targets | bytes = self._authenticator.observable(connection, head, message)
             if audits_all:
-                # Parse now, within the dispatcher's time slice: responses come in unsliced bursts.
+                # Parse the request now, within the dispatcher's time slice. Responses arrive in
+                # bursts that are not sliced, so parsing there could block the event loop.
                 request = self._finder.find(path, message) if request is message else _NO_TARGETS
             if isinstance(connection, AuditedClient):
                 if audits_all and self._authenticator.user_of(connection, head):
@@ -102,7 +103,8 @@ class Auditor:
                 continue
             if client is None or connection is not client.connection or head is not last_head:
                 last_head = head
-                # A write can outlive its call, and must not keep its headers.
+                # An audited write can outlive its call, so its wrapper does not keep the request
+                # headers in memory. Its caller is identified now instead.
                 client = AuditedClient(self, path, connection, _NO_HEADERS if audits_all else head)
                 if audits_all:
                     client.caller = self._identify(path, connection, head)
@@ -170,7 +172,8 @@ class Auditor:
             )
 
     def _add_rejection(self, caller: bytes, targets: list[bytes], outcome: bytes) -> None:
-        # Anyone can cause these lines, so together they get the room of one line's two keys.
+        # Any client can cause rejections, even without an account. So all targets of one rejection
+        # together may take only as many bytes as one line's key and range end.
         sizes = accumulate(map(len, targets[:MAX_REJECTED_TARGETS]))
         count = max(1, sum(size <= 2 * MAX_FIELD_BYTES for size in sizes))
         if len(targets) > count:
@@ -201,7 +204,8 @@ class AuditedClient:
 
     __slots__ = ("__weakref__", "_auditor", "caller", "connection", "head", "path", "pending")
 
-    identity = identify = None  # calls are wrapped before they are authenticated
+    # The wrapper has no identity, because calls are wrapped before they are authenticated.
+    identity = identify = None
 
     def __init__(
         self, auditor: Auditor, path: str, connection: UnaryClient, head: RequestHeaders
@@ -250,7 +254,8 @@ class AuditedClient:
 
 def _caller_fields(path: str, user: str, remote: str, common_name: str | None) -> bytes:
     return (
-        (b"" if path == _LOGIN_PATH else text_field(b"user", user))  # a login's is its target
+        # A login has no calling user. The name that logs in is recorded as its target instead.
+        (b"" if path == _LOGIN_PATH else text_field(b"user", user))
         + (text_field(b"certificate", common_name) if common_name else b"")
         + text_field(b"remote", remote)
         + text_field(b"operation", path.rpartition(".")[2].replace("/", "."))

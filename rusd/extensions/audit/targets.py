@@ -115,13 +115,15 @@ class TargetFinder:
 
     def _txn(self, message: bytes) -> Targets:
         if len(message) > SMALL_TXN_BYTES and has_too_many_fields(message, self._max_txn_ops):
-            return Targets([b""], [])  # `KVService.txn` rejects it
+            # Do not parse a transaction with too many fields. `KVService.txn` rejects it anyway.
+            return Targets([b""], [])
         plan = parse_txn(message)
         targets = Targets([], [])
         if isinstance(plan, TxnPlan):
             targets.branches = self._add_txn(plan, targets)
             return targets
-        # The fast paths write only in the success branch, with puts or with one delete.
+        # The plan is one of the fast paths for simple transactions. Those write only in the success
+        # branch, with puts or with one delete.
         for is_write, key, _, lease in plan.required_permissions():
             is_audited = is_write and key.startswith(self._prefixes)
             if is_write:
@@ -157,7 +159,7 @@ class TargetFinder:
 
     def _login(self, message: bytes) -> Targets:
         name = rpc.AuthenticateRequest.FromString(message).name
-        # An unknown name may be a password, typed in place of the name.
+        # Do not log an unknown user name. It may be a password that was typed in place of the name.
         is_known = self._store.find_user(name) is not None
         return Targets([text_field(b"user", name if is_known else "(unknown)")], [])
 
@@ -183,7 +185,9 @@ def _alarm(message: bytes) -> Targets:
 
 def _lease_grant(message: bytes) -> Targets:
     request = rpc.LeaseGrantRequest.FromString(message)
-    request.ID = 0  # it is logged from the response, because the server may choose it
+    # Omit the requested lease ID. The ID is logged from the response, because the server may choose
+    # it.
+    request.ID = 0
     return Targets([request_fields(request)], [])
 
 
@@ -200,7 +204,8 @@ def _from_allowed_fields(request_type: Any, message: bytes) -> Targets:
     return Targets([request_fields(request_type.FromString(message)) if request_type else b""], [])
 
 
-# Responses can have gigabytes, so they are read in place. Servers encode fields in order.
+# The functions below read serialized responses in place, because a response can have gigabytes.
+# They rely on the server encoding the fields in the order of their numbers.
 
 
 def revision_of(response: bytes) -> int:

@@ -174,8 +174,9 @@ class MetricsHistoryProxy:
         self._local_id = local_id
         self._tasks = BackgroundTasks()
         self._waiting: dict[int, list[HttpExchange]] = {}
-        """The requests that share the fetch in progress, by member. They need no account, and a
-        response for each would fill the peer connection, which also carries lease renewals.
+        """The HTTP requests that share the fetch in progress, by member ID. These requests need no
+        authentication, and a separate fetch for each could fill the peer connection, which also
+        carries lease renewals.
         """
         peers.register_rpc_handler(PeerMethod.RECENT, self._serve_peer)
 
@@ -218,5 +219,6 @@ def quantile_bound(bounds: Sequence[float], counts: Sequence[int], quantile: flo
     wanted = sum(counts) * quantile
     if not wanted:
         return 0.0
-    sums = zip(bounds, accumulate(counts), strict=False)  # the last count is of values beyond them
+    # `counts` has one more item than `bounds`, for the values above the highest bound.
+    sums = zip(bounds, accumulate(counts), strict=False)
     return next((bound for bound, cumulative in sums if cumulative >= wanted), bounds[-1])

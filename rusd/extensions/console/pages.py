@@ -77,7 +77,9 @@ class ConsoleHandler:
             ("Vary", "Accept-Encoding"),
             *_SECURITY_HEADERS,
         ]
-        if request.query != "arrival":  # the login handoff needs `window.opener`
+        # A page that another member's console opens with `?arrival` receives the login through
+        # `window.opener`. The opener policy would cut that link, so it is omitted there.
+        if request.query != "arrival":
             headers.append(_OPENER_POLICY)
         if file.etag in request.headers.get("if-none-match", ""):
             exchange.respond(HttpResponse(304, b"", "", headers))

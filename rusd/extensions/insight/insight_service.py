@@ -37,7 +37,9 @@ _SERVICE: Final = "/rusd.Insight/"
 _MAX_PREFIX_GROUPS: Final = 1000
 _MAX_GROUP_DEPTH: Final = 100
 _MAX_DELIMITER_BYTES: Final = 16
-"""Finding a delimiter in a key can cost the product of their lengths."""
+"""The longest delimiter for grouping keys. It is limited because finding a delimiter in a key can
+cost the product of their lengths.
+"""
 _MAX_DIFF_CHANGES: Final = 1000
 _DEFAULT_HISTORY_LIMIT: Final = 100
 _MAX_HISTORY_LIMIT: Final = 1000
@@ -148,7 +150,7 @@ class InsightService:
         """Returns whether the response may include user names and client addresses."""
         return not self._auth_store.enabled or self._auth_store.is_root(call.identity)
 
-    # Usage.
+    # Insight.Usage: storage usage by key prefix.
 
     def _usage(self, call: Call[pb.UsageRequest]) -> Steps[pb.UsageResponse]:
         """Returns key counts and sizes by prefix."""
@@ -170,13 +172,15 @@ class InsightService:
             total=_usage_to_proto(grouping.prefix, total),
         )
 
-    # Top.
+    # Insight.Top: the busiest key prefixes, clients and users.
 
     def _top(self, call: Call[pb.TopRequest]) -> Steps[pb.TopResponse]:
         """Samples requests for an interval, and returns the busiest prefixes and clients."""
         interval_ms = call.request.milliseconds or 1000
         seconds = max(_MIN_TOP_INTERVAL_MS, min(interval_ms, _MAX_TOP_INTERVAL_MS)) / 1000
-        call.started_at += seconds  # the interval does not make the call slow
+        # Exclude the sampling interval from the call's duration, or the call would be reported as
+        # slow.
+        call.started_at += seconds
         since = monotonic()
         loop = asyncio.get_running_loop()
         with ExitStack() as sampling:
@@ -215,7 +219,9 @@ class InsightService:
                 client = clients[address(sample.remote)]
                 _add_sample(sample, weight, (total, group, client, users[sample.user.encode()]))
                 continue
-            yield None  # finding an event's watchers costs as much as it did to notify them
+            # Yield to the event loop for each event, because finding its watchers costs as much as
+            # it did to notify them.
+            yield None
             watchers = list(self._watch_service.hub.watchers_of(sample.key))
             attributed = list(islice(chain.from_iterable(watchers), _MAX_ATTRIBUTED_WATCHERS))
             watcher_count = sum(map(len, watchers))
@@ -250,7 +256,7 @@ class InsightService:
             response.users.extend((yield from _top_loads(users, limit)))
         return response
 
-    # History.
+    # Insight.History: the revisions of one key.
 
     def _history(self, call: Call[pb.HistoryRequest]) -> Steps[pb.HistoryResponse]:
         """Returns a key's revisions, newest first."""
@@ -278,7 +284,7 @@ class InsightService:
             )
         return response
 
-    # Diff.
+    # Insight.Diff: the changes between two revisions or times.
 
     def _diff(self, call: Call[pb.DiffRequest]) -> Steps[pb.DiffResponse]:
         """Returns the keys that differ between two revisions or times."""
@@ -314,7 +320,7 @@ class InsightService:
                 return _INITIAL_REVISION
             raise
 
-    # Search.
+    # Insight.Search: the keys that contain given substrings.
 
     def _search(self, call: Call[pb.SearchRequest]) -> Steps[pb.SearchResponse]:
         """Finds keys by substrings."""
@@ -327,7 +333,7 @@ class InsightService:
         )
         return pb.SearchResponse(keys=page.keys, next_key=page.next_key)
 
-    # RevisionAt.
+    # Insight.RevisionAt: the revision that was current at a given time.
 
     def _revision_at(self, call: Call[pb.HistoryPoint]) -> pb.RevisionAtResponse:
         revision = self._resolve_revision(call.request)

@@ -51,7 +51,9 @@ def search_keys(
         if all(needle in text for needle in needles):
             time_slice = TimeSlice(keyspace.now)
             for key in chunk:
-                if time_slice.is_over():  # a search within one key can take quadratic time
+                # Check the time for each key, because a substring search within one key can take
+                # quadratic time.
+                if time_slice.is_over():
                     yield from time_slice.pause()
                 lower = key.lower()
                 if all(needle in lower for needle in needles):

@@ -148,7 +148,8 @@ class RequestSampler:
         try:
             kind, key = classify(observable)
         except DecodeError:
-            return passed  # the KV service rejects it
+            # A malformed request is not sampled. The KV service rejects it.
+            return passed
         user = self._authenticator.user_of(client, head)
         sample = LoadSample(
             monotonic(), self._sampling_interval, kind, key, len(message), client.remote, user

@@ -19,14 +19,14 @@ _STATUS_METHODS: Final = (
     "/etcdserverpb.Maintenance/Status",
     "/etcdserverpb.Auth/Authenticate",
 )
-"""The starts of the paths of the methods that change nothing and reveal no keys."""
+"""The path prefixes of the methods that change nothing and reveal no keys."""
 _ADMIN_METHODS: Final = (
     "/rusdstandby.Standby/",
     "/rusd.Overview/",
     "/etcdserverpb.Cluster/",
     "/etcdserverpb.Maintenance/Alarm",
 )
-"""The same for the methods with which an operator repairs a standby."""
+"""The path prefixes of the methods with which an operator repairs a standby."""
 _MAX_READY_WITH_OUTDATED_AUTH_S: Final = 60.0
 _MAX_READY_LAG_S: Final = 10.0
 _WATCH_PATH: Final = "/etcdserverpb.Watch/Watch"
@@ -81,11 +81,13 @@ class Availability:
         if rejection_status is None or path.startswith(_STATUS_METHODS):
             return None
         if path.startswith(_ADMIN_METHODS):
-            # Safety: until the first copy there are no users. Anyone could add a member that gets
-            # the data later, or make this member send its password to another URL.
+            # Safety: reject admin calls until the first copy is complete, because until then there
+            # are no users to check. Anyone could add a member that gets the data later, or make
+            # this member send its password to another URL.
             return None if self._role.state.has_copy else rejection_status
         if rejection_status is errors.STOPPED_FOLLOWING:
-            # The copy can still be inspected and saved, but a watch would silently miss events.
+            # A standby that has stopped following can still be read and backed up. Only watches are
+            # rejected, because they would silently miss the source's events.
             return rejection_status if path == _WATCH_PATH else None
         return rejection_status
 

@@ -36,7 +36,9 @@ class CircuitBreaker:
 
     def trip(self, error: BaseException, busy_s: float = 0.0) -> None:
         """Records that an attempt has failed after `busy_s` seconds."""
-        if busy_s > self._max_s:  # such as a watch that has worked for days
+        if busy_s > self._max_s:
+            # An attempt that ran this long, such as a watch that worked for days, does not continue
+            # a series of failures. Start again with the shortest pause.
             self.reset()
         self._retry_at = self._now() + max(next(self._backoff), self._pause_per_busy_s * busy_s)
         is_rejected = isinstance(error, CredentialsRejectedError)

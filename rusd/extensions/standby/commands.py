@@ -97,7 +97,7 @@ class StandbyCommands:
             limits=context.limits(),
         )
 
-    # Promotion.
+    # Promoting this standby to the primary (`rusd standby promote` and `abort`).
 
     async def promote(self, request: pb.PromoteRequest) -> pb.PlanResponse:
         """Makes this standby the primary, or with `dry_run` only checks that it can.
@@ -112,7 +112,9 @@ class StandbyCommands:
             before = self._context.state()
             try:
                 return await self._try_promotion(request)
-            except (RemoteElectionError, StatusError) as error:  # only the checks raise these
+            except (RemoteElectionError, StatusError) as error:
+                # Only the pre-flight checks raise these errors, so the promotion has not begun, and
+                # can be retried.
                 deadline = deadline or now() + _SOURCE_ELECTION_TIMEOUT_S
                 if now() > deadline or (isinstance(error, StatusError) and not is_transient(error)):
                     raise
@@ -120,7 +122,8 @@ class StandbyCommands:
             except StandbyError as error:
                 is_interrupted = isinstance(error, NoQuorumError)
                 if self._role.state.aborted_fences != before.aborted_fences:
-                    # Any other abort is final, above all an operator's.
+                    # The attempt was aborted. Retry only if the reason is a missing fence, as after
+                    # a leader failure. Any other abort is final, above all an operator's.
                     is_interrupted = self._role.state.reason.endswith(NO_FENCE)
                 has_new_term = term != self._context.replica.raw.term
                 if request.timeout_ms or not (is_interrupted and has_new_term):
@@ -131,7 +134,8 @@ class StandbyCommands:
         timeout_ms = _timeout_ms(request.timeout_ms)
         state = await self._context.current_state()
         if state.phase == pb.PROMOTING and not request.force:
-            state = await self._wait_for_outcome(state)  # that of an earlier command
+            # An earlier command's promotion is still running. Wait for its outcome first.
+            state = await self._wait_for_outcome(state)
         if not self._role.is_standby:
             if not state.switch_revision or self._role.fences():
                 raise StandbyError("this cluster is not a standby")
@@ -187,7 +191,9 @@ class StandbyCommands:
         monitor = self._monitor
         source = await monitor.observe()
         if not await context.wait_until(lambda: not monitor.are_passwords_outdated, CALL_TIMEOUT_S):
-            await copy_passwords(context, monitor)  # the leader's job pauses after each snapshot
+            # Copy the passwords here instead of waiting longer for the leader's job, which pauses
+            # after each snapshot that it downloads.
+            await copy_passwords(context, monitor)
         if monitor.are_passwords_outdated:
             raise StandbyError(
                 "the source's changed users or roles have not been copied yet;"
@@ -216,7 +222,9 @@ class StandbyCommands:
                 await self._context.current_state()
                 has_quorum = True
             except NoQuorumError:
-                if not has_quorum:  # a single failure may be an election
+                # Give up only at the second failure in a row, because a single failure may just be
+                # an election.
+                if not has_quorum:
                     raise StandbyError(
                         "the outcome is unknown, and the source may still be fenced; restore this"
                         " cluster's quorum, and run `rusd standby status`"
@@ -329,7 +337,7 @@ class StandbyCommands:
                 return "This cluster is a standby, and has no fence on its source."
         return "This cluster is a standby. It disarms its fence as soon as it reaches the source."
 
-    # Changing the source.
+    # Changing the cluster that this one follows (`rusd standby follow`).
 
     async def follow(self, request: pb.FollowRequest) -> pb.PlanResponse:
         """Makes this cluster follow `request.remote`, which must continue its history."""
@@ -343,7 +351,8 @@ class StandbyCommands:
 
     async def _follow_promoted_standby(self, state: pb.State, request: pb.FollowRequest) -> None:
         if state.fence == request.fence:
-            return  # a repeated request
+            # This cluster has already accepted a request with this fence, so this is a retry.
+            return
         if request.fence not in self._role.fences():
             raise StandbyError("its fence was disarmed, so it may have accepted writes")
         if request.revision != self._context.keyspace.revision:
@@ -386,7 +395,9 @@ class StandbyCommands:
             except (StatusError, KeyspaceError) as error:
                 if isinstance(error, StatusError) and error.details != errors.COMPACTED:
                     raise
-                # A reseeding compares what is left, but only the same source is trusted that far.
+                # The revision is compacted, so the keys cannot be compared. A reseeding would
+                # compare only the history that is left, which is not enough to trust another
+                # cluster. So require the same source as before, and a standby that has not stopped.
                 if state.phase == pb.STOPPED:
                     raise StandbyError(
                         f"revision {revision} is compacted, so the histories cannot be compared;"

@@ -191,7 +191,8 @@ class StandbyContext:
         """
         if predicate():
             return True
-        # Subscribed only now, so that a cluster without a standby role pays nothing per entry.
+        # Subscribe to applied entries only at the first wait, so that a cluster that never uses the
+        # standby feature does not pay for a callback per entry.
         if self.wake not in self.replica.on_applied_index:
             self.replica.on_applied_index.append(self.wake)
         woken: asyncio.Future[None] = asyncio.get_running_loop().create_future()

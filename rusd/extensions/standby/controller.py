@@ -55,7 +55,9 @@ _MAX_RETRY_DELAY_S: Final = 1.0
 _PAUSE_PER_BUSY_S: Final = 5.0
 """The pause of a periodic job, as a multiple of the time that it took."""
 _LISTED_LEASES_PER_S: Final = 5000
-"""Stretches the polling of many leases, which etcd sorts for each request."""
+"""Limits how often the source's leases are listed: the pause between two polls is at least the
+number of leases divided by this. etcd sorts all leases for each request.
+"""
 _RECHECKED_LEASES_PER_POLL: Final = 16
 _PROBLEM_TTL_S: Final = 5.0
 """How long the error of a job that runs until it fails is reported after that job has restarted."""
@@ -147,7 +149,7 @@ class StandbyController:
         if endpoints and not self._role.is_standby:
             context.log.warn("--standby-of is ignored, because this cluster has been promoted")
 
-    # Scheduling.
+    # Starting, restarting and cancelling the standby's jobs.
 
     def _wanted_jobs(self) -> dict[_JobKey, _Job]:
         context = self.context
@@ -303,7 +305,8 @@ class StandbyController:
                     await copy_permissions(context, state, source)
 
     async def _copy_passwords(self) -> None:
-        await asyncio.sleep(POLL_INTERVAL_S)  # changes often come in a series
+        # Auth changes often come in a series. Wait, so that one snapshot download covers several.
+        await asyncio.sleep(POLL_INTERVAL_S)
         is_outdated = self._role.state.outdated_passwords_revision
         if is_outdated or needs_passwords_first(self.context, self.monitor):
             started_at = self._now()
@@ -326,7 +329,9 @@ class StandbyController:
                 await self.renewals.read_baselines(source)
             await copy_quotas(context, state, source)
         self._problems.pop("leases and compactions", None)
-        # Much of that time is this cluster's own, so the source is busy for less than a tenth.
+        # Pause for a multiple of the time that this round took, to limit the load on the source.
+        # Much of that time was spent in this cluster, so the source is busy for less than a tenth
+        # of the time.
         pause_s = _PAUSE_PER_BUSY_S * (self._now() - started_at)
         listing_s = len(context.applied.lessor) / _LISTED_LEASES_PER_S
         await asyncio.sleep(max(POLL_INTERVAL_S, pause_s, listing_s))
@@ -351,7 +356,7 @@ class StandbyController:
             await asyncio.sleep(_MIN_RETRY_DELAY_S)
         await self.abort(state, f"it kept failing ({self.problem})")
 
-    # Reporting.
+    # Reporting the jobs' problems to `rusd standby status` and `rusd doctor`.
 
     @property
     def problem(self) -> str:

@@ -26,7 +26,9 @@ class StandbyExtension(Extension):
     def __init__(self, config: Config, log: Logger, limits: SeedLimits = SEED_LIMITS) -> None:
         super().__init__(config, log)
         self._limits = limits
-        if config.standby_of:  # now, because an upgrade may replace the files
+        if config.standby_of:
+            # Import the client modules now instead of at first use. An upgrade may replace their
+            # files on disk while this process runs.
             configure_grpc()
             import_module("rusd.client.asyncio_runtime")
             import_module("rusd.client.dialing")

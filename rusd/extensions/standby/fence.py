@@ -13,7 +13,9 @@ from rusd.runtime.replicated_rules import FENCE_PREFIX, FENCE_RANDOM_BITS
 from rusd.statemachine.standby import fence_generation
 
 _MIN_QUOTA_HEADROOM_BYTES: Final = 32 << 20
-"""More than the largest request, and the database's growth until it is fenced."""
+"""The free quota that an etcd 3.5 source needs for a promotion. It exceeds the largest request, and
+the database's growth until it is fenced.
+"""
 _REMAINING_CLIENTS_WARNING: Final = (
     "Clients that still use the source directly will get errors for writes, and stale data for"
     " reads. Move them to this cluster first."

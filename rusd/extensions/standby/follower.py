@@ -72,8 +72,9 @@ async def _watch(source: Observation, first: int) -> AsyncGenerator[list[_Revisi
     Raises _SeedRequiredError and `EXPECTED_ERRORS`.
     """
     stream = await source.member.open(methods.WATCH.path)
-    # etcd measures a fragment again for each event that it adds (`sendFragments`). That takes it
-    # minutes for a delete of 50,000 keys, and continues after the watch has closed.
+    # Request fragmented responses only from rusd. etcd measures a fragment again for each event
+    # that it adds (`sendFragments`), which takes minutes for a delete of 50,000 keys, and continues
+    # after the watch has closed.
     create = rpc.WatchCreateRequest(
         key=b"\0", range_end=b"\0", start_revision=first, fragment=source.state is not None
     )
@@ -94,7 +95,8 @@ async def _watch(source: Observation, first: int) -> AsyncGenerator[list[_Revisi
             events += response.events
             if (size := size + len(message)) > MAX_STREAM_MESSAGE_BYTES:
                 raise too_large
-            # Only a fragment may end within a revision.
+            # A response that is marked as a fragment may end within a revision, so its events are
+            # held until the last fragment has arrived.
             if events and not response.fragment:
                 groups = ((n, list(group)) for n, group in groupby(events, _REVISION_OF_EVENT))
                 yield [_Revision(n, each, sum(map(Event.ByteSize, each))) for n, each in groups]
@@ -119,7 +121,9 @@ async def _read_segment(source: Observation, first: int, last: int) -> list[_Rev
 
 
 def _read_last_revision(keyspace: Keyspace) -> _Revision:
-    """Returns the current revision. Of a large one, it has enough events to show that."""
+    """Returns the events of the keyspace's current revision. If that revision is large, it reads
+    only enough events for `is_large` to be true.
+    """
     last = _Revision(keyspace.revision, [], 0)
     for _, _, event in read_events(keyspace.backend, last.number, last.number):
         last.events.append(Event.FromString(event))
@@ -186,7 +190,9 @@ class EventFollower:
     async def _receive(self, source: Observation) -> None:
         await self._wait_for_room()
         while True:
-            count = 1  # until their size is known
+            # Read a single segment first. Its size determines how many segments fit into the buffer
+            # at once.
+            count = 1
             while self._backlog():
                 largest = await self._receive_segments(source, count)
                 count = min(max(1, _MAX_BUFFERED_BYTES // largest), _MAX_SEGMENTS)
@@ -214,7 +220,8 @@ class EventFollower:
             if error.details != errors.COMPACTED:
                 raise
             raise _SeedRequiredError(f"the source has compacted revision {last.number}") from None
-        # A later event of the same revision may have created a deleted key again.
+        # If the event is a delete, the key must be absent at that revision, unless a later event of
+        # the same revision has created it again.
         is_deleted = all(each.create_revision == last.number for each in found)
         # Safety: a restored source may have other data at the same revision.
         if not (list(found) == [kv] if kv.version else is_deleted):
@@ -224,7 +231,8 @@ class EventFollower:
     def _backlog(self) -> int:
         """Returns the number of revisions to read in segments; 0 if one watch will do."""
         source = self._monitor.latest
-        # rusd does not pace a watch.
+        # Only etcd (`source.state` is None) needs segments. rusd does not limit the rate at which a
+        # watch catches up.
         backlog = source.revision - self._last.number if source and source.state is None else 0
         return backlog if backlog > _SEGMENT_REVISIONS else 0
 
@@ -244,7 +252,9 @@ class EventFollower:
         finally:
             for read in reads:
                 if not read.cancel() and not read.cancelled():
-                    read.exception()  # marks it as handled
+                    # Retrieve the finished task's exception, or asyncio would log it as never
+                    # retrieved.
+                    read.exception()
         return largest
 
     async def _add(self, revisions: list[_Revision]) -> None:
@@ -273,12 +283,14 @@ class EventFollower:
         """
         own = self._last.events[:_COMPARED_EVENTS]
         theirs = events[:_COMPARED_EVENTS]
-        # A compaction at this revision may have removed the deletes on one side.
+        # A compaction at this revision may have removed its delete events on either side. Compare
+        # only the puts, unless both sides still have their deletes.
         is_own_complete = self._context.keyspace.compacted_revision < self._last.number
         if not (is_own_complete and any(event.type == Event.DELETE for event in theirs)):
             own = _puts(own)
             theirs = _puts(theirs)
-        # It may also have changed how many puts are among the first events.
+        # If the event lists were cut at `_COMPARED_EVENTS`, removed deletes also change how many
+        # puts each list has. Compare only their common length.
         if max(len(events), len(self._last.events)) >= _COMPARED_EVENTS:
             own, theirs = own[: len(theirs)], theirs[: len(own)]
         # Safety: a restored source may have other data at the same revision.

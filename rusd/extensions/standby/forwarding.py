@@ -62,8 +62,8 @@ _NOT_APPLIED_MESSAGES: Final = (
     READ_ONLY.message,
     *errors.STALE_TOKEN_ERRORS,
 )
-"""The starts of the errors that prove that the source has not applied a write, and that
-may pass.
+"""The prefixes of the error messages that prove that the source has not applied a write, and whose
+cause may be temporary. After such an error, the write can safely be sent again.
 """
 _UNCONFIRMED_ERRORS: Final = (*UNCONFIRMED_READ_ERRORS, FencedError)
 
@@ -173,7 +173,9 @@ class WriteRouter:
                     if (outcome := await self._forward(request, must_check_auth)) is not None:
                         return outcome
                 except (*EXPECTED_ERRORS, *_UNCONFIRMED_ERRORS):
-                    must_check_auth = True  # the source may have enabled auth
+                    # The attempt may have failed because the source has enabled auth, so the next
+                    # one observes the source first.
+                    must_check_auth = True
                     pause_s = next(backoff)
             if now() - waiting_since > HOLD_TIMEOUT_S and version == role.state.version:
                 break
@@ -196,7 +198,8 @@ class WriteRouter:
         if must_check_auth and not context.auth_version[1]:
             await monitor.observe()
         if context.auth_version[1]:
-            # A revoked permission, or a key that was attached to a lease, must already count.
+            # Catch up with the source before checking the caller's permissions below. The check
+            # must see a permission that was just revoked, or a key just attached to a lease.
             await self._reads.confirm(ReadScope.KEYS)
         if (member := _source_for_writes(context, monitor)) is None:
             return None
@@ -206,13 +209,17 @@ class WriteRouter:
         if monitor.is_auth_outdated or context.role.state.phase == pb.PROMOTING:
             return None
         if member.is_logged_in and not context.auth_version[1]:
-            await monitor.observe()  # the source has just enabled auth
+            # This member had to log in, so the source has just enabled auth. Observe that, and let
+            # the caller retry.
+            await monitor.observe()
             return None
         if context.auth_version[1]:
-            # The token was accepted before this member knew of the source's latest auth change.
+            # Identify the caller again, because its token was accepted before this member knew of
+            # the source's latest auth change.
             identify = request.caller.identify
             identity = identify() if identify else request.caller.identity
-            # Safety: the primary sees only the standby's account, not the caller's.
+            # Safety: check the caller's permissions here. The primary sees only the standby's own
+            # account, and would allow the write.
             context.applied.check_permission(request.kind, identity, request.parsed)
         try:
             with monitor.writing_to(member):
@@ -228,10 +235,12 @@ class WriteRouter:
         self.forwarded_count += 1
         if request.kind == RequestKind.LEASE_GRANT:
             self._renewals.record_forwarded([request.parsed.ID])
-        # The header is the first field. It gets this member's IDs, like every other response.
+        # Replace the source's response header, which is the first protobuf field, with one that has
+        # this member's IDs, like every other response.
         size, start = varint_at(response, 1)
         revision = rpc.ResponseHeader.FromString(response[start : start + size]).revision
-        # As on any member, a later watch or serializable read should see the write.
+        # Wait briefly until the write has been copied back, so that the client's next watch or
+        # serializable read on this member sees it.
         await context.wait_until(lambda: context.keyspace.revision >= revision, _COPY_TIMEOUT_S)
         return self._headers.encode(revision, response[start + size :])
 
@@ -254,7 +263,9 @@ class LeaseRouter:
         self._renewals = renewals
         self.role = context.role
         self._primary_checks = SourceReads(context, monitor, waits_for_copy=False)
-        """A renewal must not wait for the copy, or a lagging standby would let leases expire."""
+        """Confirms that the source is still the primary, without waiting for the copy to catch up.
+        If renewals waited for the copy, a lagging standby would let leases expire.
+        """
         self._queued: list[tuple[int, LeaseHolder]] = []
         self._tasks = BackgroundTasks()
         local.register_router(self._route_renewal)
@@ -299,8 +310,9 @@ class LeaseRouter:
                     self._renewals.record_forwarded(leases, within_s=CALL_TIMEOUT_S)
                     renewed = await member.renew_leases(leases)
                     self._renewals.record_forwarded(leases)
-                    # A fenced etcd still renews. The renewal counts only if no other cluster had
-                    # become the primary by then: a later promotion restarts the TTL.
+                    # A fenced etcd still renews leases, so confirm that the source is still the
+                    # primary before reporting success. A promotion after this point is harmless,
+                    # because it restarts every TTL.
                     await self._reads.confirm(ReadScope.CLUSTER)
                     await await_read(self._primary_checks.wait)
                     if role.state.session == session:

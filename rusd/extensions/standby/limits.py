@@ -32,7 +32,9 @@ PEER_TIMEOUT_S: Final = 3.0
 _MAX_METRICS_BYTES: Final = 8 << 20
 _MAX_PROBED_BYTES: Final = 16 << 20
 _MAX_PROBED_OPS: Final = 20_000
-"""Higher limits of etcd are not told apart, so that a probe stays cheap."""
+"""The highest --max-request-bytes and --max-txn-ops for which an etcd source is probed. Higher
+limits are not compared, so that a probe stays cheap.
+"""
 _PADDING_TAG: Final = b"\x7a"
 """The protobuf tag of a bytes field with the number 15, which StatusRequest does not have."""
 
@@ -161,7 +163,7 @@ async def read_limits(context: StandbyContext, other: Observation) -> pb.Limits:
 
 def _read_quota_metric(endpoint: str, config: Config) -> int:
     """Returns the quota of etcd 3.5, which only its metrics have, or 0. Blocks."""
-    # Imported here, because it slows every start down.
+    # `http.client` is imported only here, because importing it would slow down every start.
     from http.client import HTTPException
 
     try:

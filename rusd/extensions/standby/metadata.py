@@ -47,9 +47,12 @@ async def copy_quotas(context: StandbyContext, state: pb.State, source: Observat
     Raises `EXPECTED_ERRORS`.
     """
     if source.state is None:
-        return  # etcd has none
+        # The source is etcd, which has no prefix quotas.
+        return
     status = await source.member.call(standby_methods.STATUS, pb.StatusRequest(with_quotas=True))
-    status.DiscardUnknownFields()  # as the copies have done
+    # The stored copies of the quotas have no unknown fields. Drop those of a newer source here too,
+    # or the quotas would never compare equal.
+    status.DiscardUnknownFields()
     copied = {each.prefix: each for each in context.role.state.source_quotas}
     for prefix in sorted(copied.keys() - {each.prefix for each in status.quotas}):
         await context.update(state, quota=PrefixQuota(prefix=prefix))
@@ -68,13 +71,16 @@ async def copy_compaction(context: StandbyContext, member: RemoteMember) -> None
     """
     state = context.state()
     keyspace = context.keyspace
-    # No call returns the compacted revision cheaply, so search for the first readable one.
+    # The source has no cheap call that returns its compacted revision, so find its first readable
+    # revision by binary search.
     low = max(1, keyspace.compacted_revision)
     high = keyspace.revision
     if low >= high or not await _is_compacted(member, low):
         return
     if await _is_compacted(member, high):
-        return  # the follower may have to reseed, and this copy's history is then the only one
+        # The source has compacted beyond this copy's revision, so the standby may have to reseed.
+        # Keep the local history, which is then the only copy of those revisions.
+        return
     while high - low > 1:
         middle = (low + high) // 2
         low, high = (middle, high) if await _is_compacted(member, middle) else (low, middle)

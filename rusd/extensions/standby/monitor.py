@@ -97,7 +97,8 @@ async def check_source_before_bootstrap(config: Config, environment: Environment
     try:
         source = await cluster.observe()
         check_seedable(config, pb.State(), source)
-        await source.member.call(methods.USER_LIST, rpc.AuthUserListRequest())  # needs root
+        # Listing users needs the root role, so this call tests the standby's credentials.
+        await source.member.call(methods.USER_LIST, rpc.AuthUserListRequest())
     except EXPECTED_ERRORS as error:
         raise BootstrapError(f"--standby-of: {explain(error)}") from None
     finally:
@@ -136,7 +137,9 @@ class RemoteMonitor:
         self._unreached: deque[_LagSample] = deque()
         """Observed revisions that this member lacks, each with the time when it was first seen."""
         self._primary_revisions: deque[_LagSample] = deque(maxlen=_MAX_LAG_SAMPLES)
-        """The source's revisions while it was the primary, each with a time just before."""
+        """Recent revisions that the source reported while it was the primary, each with the time at
+        which that observation began.
+        """
 
     def close(self) -> None:
         """Closes the connection, and forgets the observations."""
@@ -195,7 +198,8 @@ class RemoteMonitor:
             self._primary_revisions.append(_LagSample(source.revision, started_at))
         self._responded_at = self._now()
         self._is_failing = False
-        # Safety: a slow response may predate a rejection that has arrived in the meantime.
+        # Safety: clear the rejection of the credentials only if none has arrived since this
+        # observation began. A slow successful response may predate that rejection.
         if self._rejection_count == earlier_rejections:
             self._is_rejected = False
         self.auth_version = max(self.auth_version, source.auth_version or self.auth_version)

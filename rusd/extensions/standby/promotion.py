@@ -29,10 +29,12 @@ NO_FENCE: Final = (
 _FENCED_PEER_TIMEOUT_S: Final = 0.3
 """How long a peer may take to report its size while writes are held."""
 _QUICKLY_CHECKED_LEASES: Final = 500
-"""So many TTLs can be read while writes are held, without a noticeable pause."""
+"""The number of lease TTLs that can be read while writes are held, without a noticeable pause."""
 _MIN_DEFERRED_TTL_S: Final = 20.0
 _DEFERRED_CHECKS_PER_S: Final = 1000
-"""A lease is checked after the promotion only if its TTL covers that time at this slow rate."""
+"""The assumed, deliberately low rate of TTL reads after a promotion. A lease's check is deferred
+only if its TTL outlasts reading all leases at this rate, plus `_MIN_DEFERRED_TTL_S`.
+"""
 _MAX_QUIET_PAUSE_S: Final = 1.0
 
 
@@ -44,8 +46,9 @@ async def promote(context: StandbyContext, monitor: RemoteMonitor) -> None:
     """
     state = context.state()
     keyspace = context.keyspace
-    # 1. Fence. A later leader only finishes what has begun: the operator may have disarmed the
-    # fence while this cluster had no quorum.
+    # 1. Fence the source, but only in the Raft term in which the promotion began. A later leader
+    # must not raise the fence again: the operator may have disarmed it while this cluster had no
+    # quorum.
     if state.term == context.replica.raw.term:
         member = monitor.member or (await monitor.observe(with_auth=False)).member
         try:
@@ -55,12 +58,14 @@ async def promote(context: StandbyContext, monitor: RemoteMonitor) -> None:
             if is_transient(error):
                 raise
             raise SwitchoverError(f"the source rejected the fence: {explain(error)}") from None
-    # 2. Of two standbys that raise their fences and then look, at least one sees the other's.
+    # 2. Read the source's alarms after raising the fence. If two standbys are promoted at once, at
+    # least one of them sees the other's fence, and aborts.
     source = await monitor.observe()
     _require_fence(state, source)
     if reason := why_not_primary(state, source):
         raise SwitchoverError(reason)
-    # 3. Drain. The last revisions may fill the quota, which would leave neither side writable.
+    # 3. Copy the source's last revisions, and then check the space again. Those revisions may fill
+    # this cluster's quota, which would leave neither cluster writable.
     alarms = context.applied.alarms
     await context.wait_while_copying(
         lambda: keyspace.revision >= source.revision or alarms.active(), CALL_TIMEOUT_S
@@ -74,7 +79,8 @@ async def promote(context: StandbyContext, monitor: RemoteMonitor) -> None:
     if listed != set(context.applied.lessor.ids()):
         raise StandbyError("this cluster's leases differ from the source's")
     await copy_quotas(context, state, source)
-    # 4. etcd's fence does not stop auth changes, and an operator can disarm it.
+    # 4. Check that the source has not changed meanwhile. etcd's fence does not stop auth changes,
+    # and an operator can disarm it.
     final = await monitor.observe()
     _require_fence(state, final)
     if final.has_fragile_fence and any(alarm.alarm == rpc.NOSPACE for alarm in final.alarms):
@@ -87,9 +93,11 @@ async def promote(context: StandbyContext, monitor: RemoteMonitor) -> None:
     if final.auth_version != context.auth_version:
         check_change_under_fence(context, state, final)
     if final.auth_version != context.auth_version or monitor.are_passwords_outdated:
-        # Clients must not wait for a snapshot.
+        # Copying the passwords needs a whole snapshot of the source. Abort instead of holding the
+        # clients' writes for that long.
         raise SwitchoverError("the source's users or roles have just changed; try again")
-    # 5. Commit. This restarts every lease at its full TTL, and releases the held calls.
+    # 5. Commit the promotion. This restarts every lease at its full TTL, and releases the held
+    # calls.
     index = keyspace.consistent_index.log_index
     await context.transition(
         state,

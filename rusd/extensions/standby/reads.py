@@ -69,7 +69,8 @@ class SourceReads:
         while role.state.phase != pb.STOPPED and now() < deadline:
             if role.is_writable:
                 return None
-            # A fenced primary waits: it cannot know whether the standby has taken over.
+            # Only a standby can confirm its source. A fenced primary keeps the reads waiting,
+            # because it cannot know whether its standby has taken over.
             with suppress(StandbyError):
                 if role.is_standby and await self._confirm_source(deadline - now()):
                     return None

@@ -66,7 +66,7 @@ class Observation:
     auth_version: AuthVersion | None
     """None if it was not requested."""
     limits: pb.Limits
-    """Those of the member. etcd reports only its size, and since 3.6 its quota."""
+    """The member's size and limits. etcd reports only its size, and since 3.6 its quota."""
     incarnation: bytes = b""
     state: pb.State | None = None
     """The role of a rusd cluster; None for etcd."""
@@ -84,7 +84,7 @@ class Observation:
 
     @property
     def can_be_standby(self) -> bool:
-        """Whether the other cluster can take that role, which etcd cannot."""
+        """Whether the other cluster can become a standby: rusd can, and etcd cannot."""
         return bool(self.incarnation)
 
     @property
@@ -251,7 +251,8 @@ class RemoteMember:
             self._drop_unneeded_token(auth.enabled)
         header = (await self.call(methods.RANGE, _LINEARIZABLE_READ, self._probe_timeout_s)).header
         self._member_id = header.member_id
-        # Only after the read, so that the status includes every fence that was raised before it.
+        # Request the status only after the linearizable read, so that it includes every fence that
+        # was raised before the read.
         status = await self.call(methods.STATUS, rpc.StatusRequest(), self._probe_timeout_s)
         self._require_same_member(status.header)
         alarms: Sequence[rpc.AlarmMember] = ()
@@ -273,7 +274,11 @@ class RemoteMember:
         )
 
     async def _require_etcd(self) -> None:
-        """A fenced rusd rejects the reads that observe etcd, so its fence would stay for good."""
+        """Raises StatusError if the server is rusd with its standby extension off.
+
+        Such a server must not be treated as etcd. Once fenced, it would reject the reads with which
+        etcd is observed, so its fence would never be disarmed.
+        """
         try:
             await self.call(standby_methods.MEMBERS_METHOD, MembersRequest(), self._probe_timeout_s)
         except StatusError as error:
@@ -332,7 +337,8 @@ class RemoteMember:
         """Returns the granted and remaining TTL of those `leases` that exist, by ID."""
         requests = (rpc.LeaseTimeToLiveRequest(ID=lease) for lease in sorted(leases))
         found = await call_each(partial(self.call, methods.TIME_TO_LIVE), requests)
-        # The remaining TTL says nothing: it is negative for a lease that a fence keeps alive.
+        # A lease exists if it has a granted TTL. The remaining TTL cannot tell, because it is also
+        # negative for an overdue lease that a fenced etcd cannot revoke.
         return {each.ID: each for each in found if each.grantedTTL}
 
     async def renew_leases(self, leases: Collection[int]) -> dict[int, int]:
@@ -340,7 +346,8 @@ class RemoteMember:
 
         Also raises TimeoutError.
         """
-        # etcd serves a stream's renewals one by one, on a follower with a round trip for each.
+        # Spread the renewals over several streams. etcd serves one stream's renewals one by one,
+        # and on a follower each takes a round trip to the leader.
         ordered = list(leases)
         parts = (
             ordered[n : n + _RENEWALS_PER_STREAM]
@@ -386,7 +393,9 @@ class RemoteCluster:
         self._next_endpoint = 0
         self._connect_lock = asyncio.Lock()
         self._login_breaker = CircuitBreaker(environment.now, first_s=0.5, max_s=15)
-        """Each connection that gets as far as a login costs the other cluster a bcrypt hash."""
+        """Paces reconnections after rejected credentials or a history conflict, because each login
+        costs the other cluster a bcrypt hash.
+        """
 
     def close(self) -> None:
         """Closes the connection. The next observation tries the next endpoint first."""
@@ -451,7 +460,8 @@ class RemoteCluster:
     async def _diagnose(self, endpoint: str, error: BaseException) -> str:
         if not errors.is_handshake_failure(error):
             return explain(error)
-        from rusd.client.dialing import diagnose_key_types  # it imports grpcio
+        # Imported only here, because `rusd.client.dialing` loads grpcio.
+        from rusd.client.dialing import diagnose_key_types
 
         thread = self._environment.create_executor(1, "dial")
         reason = thread.submit(diagnose_key_types, endpoint, _tls_options(self._config))
@@ -469,7 +479,8 @@ async def call_each(
     """Returns the results of `call` for all `items`, with a bounded number of calls in flight."""
     results: list[_Result] = []
     for batch in batched(items, _MAX_CONCURRENT_CALLS):
-        if len(batch) == 1:  # the usual case needs no task
+        if len(batch) == 1:
+            # A single call, which is the usual case, is awaited directly to avoid creating a task.
             results.append(await call(batch[0]))
         else:
             results += await asyncio.gather(*map(call, batch))

@@ -42,12 +42,16 @@ async def stage_snapshot(context: StandbyContext, monitor: RemoteMonitor) -> Non
     `EXPECTED_ERRORS`.
     """
     state = context.state()
-    if state.seed.staged_chunks:  # from a snapshot that an earlier attempt had
+    if state.seed.staged_chunks:
+        # An earlier attempt has staged chunks of another snapshot. Entering SEEDING again discards
+        # them, and the job then starts over.
         await context.transition(state, pb.SEEDING, reason=state.reason)
         return
     source = await monitor.observe()
     check_seedable(context.config, state, source)
-    await copy_quotas(context, state, source)  # now, because the copy may be promoted at once
+    # Copy the prefix quotas before the data, because the standby may be promoted as soon as the
+    # snapshot is installed.
+    await copy_quotas(context, state, source)
     path = previous_copy_path(context)
     with context.snapshot_breaker.attempt():
         async with monitor.stream_connection(source.member.endpoint) as source:
@@ -72,7 +76,8 @@ async def _stage(context: StandbyContext, state: pb.State, source: Observation, 
         for first in range(0, len(leases), context.seed_limits.max_chunk_items):
             ttls = dict(leases[first : first + context.seed_limits.max_chunk_items])
             await stager.stage(pb.Chunk(leases=pb.Leases(ttls=ttls)))
-        # The true revisions of these deletes are compacted, and so will be the one given here.
+        # The source has compacted these deletes, so their true revisions are unknown. Record them
+        # at the revision after this copy's, which the installed snapshot compacts too.
         copied = keyspace.revision
         await stager.add_records(
             pb.Record(
@@ -82,7 +87,8 @@ async def _stage(context: StandbyContext, state: pb.State, source: Observation, 
             )
             for sub, key in enumerate(deleted, _FIRST_INFERRED_SUB_REVISION)
         )
-        # The snapshot has the observed revision, even if that has no record.
+        # The snapshot is at least at the revision that was observed before the download, even if
+        # compaction has left no record of that revision.
         revision = max(source.revision, compacted)
         async for records in _read_records(context, snapshot):
             revision = max(revision, _revision_of(records[-1]))

@@ -73,13 +73,16 @@ class StandbyService:
         self, method: Method[Any, Any], handler: _Handler, call: UnaryCall, request: Any
     ) -> None:
         client, tag, _, _ = call
-        # These may hash the whole database.
+        # Promote and Follow may hash or compare the whole database, so only a few of them may run
+        # at a time.
         cost = int(method in (standby_methods.PROMOTE, standby_methods.FOLLOW))
         if cost and self._running_checks >= _MAX_RUNNING_CHECKS:
             client.fail(tag, errors.REQUEST_TOO_MANY_REQUESTS)
         else:
             self._running_checks += cost
-            request.DiscardUnknownFields()  # the command outlives its call; a copy frees them
+            # The command may outlive its call. Keep only a copy of the request without unknown
+            # fields, so that their memory is freed.
+            request.DiscardUnknownFields()
             self._tasks.start(self._serve(client, tag, handler, copy(request), cost))
 
     async def _serve(

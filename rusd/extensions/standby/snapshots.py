@@ -67,7 +67,8 @@ async def source_snapshot(
             await context.run_in_thread(partial(reader.check_digest, lambda _: None))
             yield reader
         finally:
-            # On the thread, which may still be reading if the caller was cancelled.
+            # Close the file on the worker thread, which may still be reading it if the caller was
+            # cancelled.
             context.threads.submit(reader.database.close)
     except (BboltError, DigestError, schema.SchemaError) as error:
         raise StandbyError(f"the snapshot of {member.endpoint} is corrupt: {error}") from None

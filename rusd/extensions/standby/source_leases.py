@@ -32,7 +32,9 @@ _LEASES_PER_PEER_CALL: Final = 10_000
 _MAX_NAMED_LEASES: Final = 10
 _MAX_NAMED_KEYS: Final = 3
 _MAX_NAMED_KEY_BYTES: Final = 80
-"""These keep the refusal within the size limit of a gRPC status."""
+"""`_MAX_NAMED_*` limit the leases and keys that the error of a refused promotion names, so that it
+stays within the size limit of a gRPC status.
+"""
 
 
 class _Baseline(NamedTuple):
@@ -90,7 +92,8 @@ class RenewalDetector:
 
     def _record_readings(self, source: Observation, readings: dict[int, _Reading]) -> None:
         for lease, reading in readings.items():
-            # This member may have forwarded a renewal since the reading.
+            # This member may have forwarded a renewal since the TTL was read, so keep the later of
+            # the two times.
             forwarded_at = self._baselines[lease].time if lease in self._baselines else -inf
             self._record({lease: _Baseline(max(reading.latest, forwarded_at), source.term)})
 
@@ -104,7 +107,8 @@ class RenewalDetector:
             return {}
         ttls, renewed, recent = await self._compare(source, self._lessor.ids())
         if renewed or recent:
-            # This also lets a client that has just moved renew its lease through this cluster.
+            # Watch the suspicious leases for a while, and compare them again. The wait also lets a
+            # client that has just moved to this cluster renew its lease here.
             await asyncio.sleep(_OBSERVATION_S)
             _, renewed, _ = await self._compare(source, sorted(renewed | recent))
         if (await self._monitor.observe(with_auth=False)).term != source.term:
@@ -132,7 +136,8 @@ class RenewalDetector:
         recent: set[int] = set()
         for first in range(0, len(leases), _LEASES_PER_PEER_CALL):
             readings = await self._read(source, leases[first : first + _LEASES_PER_PEER_CALL])
-            # Only now, so that they include every forwarded renewal that a reading shows.
+            # Fetch the members' baselines only after reading the TTLs. They then include every
+            # forwarded renewal that the TTLs show, so none is blamed on another client.
             members = [*await self._peer_baselines(readings), self._baselines]
             now = self._now()
             for lease, reading in readings.items():
@@ -154,7 +159,8 @@ class RenewalDetector:
         async def read(lease: int) -> None:
             sent_at = self._now()
             found = (await source.member.describe_leases([lease])).get(lease)
-            # etcd truncates the remaining TTL towards zero, so 0 may stand for a negative one.
+            # Skip a remaining TTL of 0. etcd truncates towards zero, so 0 may stand for a negative
+            # TTL, and does not tell when the lease was last renewed.
             if found is not None and found.TTL > 0:
                 age_s = found.grantedTTL - found.TTL
                 latest = self._now() - age_s + 1
@@ -218,12 +224,15 @@ async def hold_inherited_leases(context: StandbyContext, monitor: RemoteMonitor)
             ending = (x.id for x in held.values() if lessor.seconds_left(x) < POLL_INTERVAL_S)
             due = list(islice(ending, MAX_LEASES_PER_UPDATE))
             silent_since = min(silent_since, now())
-            with suppress(*EXPECTED_ERRORS):  # the operator is meant to stop it
+            # Errors are expected, because the operator is told to stop the fenced etcd after the
+            # promotion. Each lease is then released below, after a whole TTL without a response.
+            with suppress(*EXPECTED_ERRORS):
                 member = (await monitor.observe(with_auth=False)).member
                 found = await member.describe_leases(due)
                 silent_since = inf
                 for lease in (held[x] for x in due):
-                    # Safety: its holder may still be renewing it on the fenced etcd.
+                    # Safety: a lease that is still alive on the fenced etcd must not expire here,
+                    # because its holder may be renewing it there and believe that it has its lock.
                     if lease.id in found and found[lease.id].TTL >= 0:
                         lease.expires_at = max(lease.expires_at, now() + found[lease.id].TTL)
                     else:
@@ -233,7 +242,8 @@ async def hold_inherited_leases(context: StandbyContext, monitor: RemoteMonitor)
                 held.pop(lease.id).holds -= 1
             await asyncio.sleep(POLL_INTERVAL_S)
     finally:
-        # The next switchover ends this job too, and etcd may just have renewed any of them.
+        # This job is also cancelled by the next switchover. etcd may just have renewed any lease
+        # that is still held, so give each a full TTL before releasing it.
         for lease in held.values():
             lease.expires_at = max(lease.expires_at, now() + lease.ttl)
             lease.holds -= 1

@@ -31,7 +31,7 @@ async def _read_permissions(member: RemoteMember) -> tuple[list[User], list[Role
 
     async def read_role(name: str) -> Role:
         found = await member.call(methods.ROLE_GET, rpc.AuthRoleGetRequest(role=name))
-        # The API makes up the root role's permission.
+        # RoleGet reports a permission for the root role that is not stored, so do not copy it.
         return Role(name=name.encode(), keyPermission=() if name == ROOT else found.perm)
 
     users = (await member.call(methods.USER_LIST, rpc.AuthUserListRequest())).users
@@ -61,7 +61,7 @@ def _comparable(users: Iterable[User], roles: Iterable[Role]) -> object:
 async def observe_trusted_source(context: StandbyContext, monitor: RemoteMonitor) -> Observation:
     """Observes the source. Raises StandbyError if its users must not be copied."""
     source = await monitor.observe()
-    # A source that is itself a standby has the primary's users and roles.
+    # A source that is itself a standby is trusted, because it has the primary's users and roles.
     if not source.is_standby and (reason := why_not_primary(context.state(), source)):
         raise StandbyError(reason)
     return source
@@ -74,7 +74,7 @@ def needs_passwords_first(context: StandbyContext, monitor: RemoteMonitor) -> bo
     own_revision, was_enabled = context.auth_version
     revision, is_enabled = monitor.auth_version
     hashes_revision = context.role.state.outdated_passwords_revision or own_revision
-    # Safety: enabling authentication without the passwords would lock out root.
+    # Safety: enabling authentication before the password hashes are copied could lock out root.
     return is_enabled and not was_enabled and hashes_revision < revision
 
 
@@ -142,7 +142,8 @@ def _newest_revision(context: StandbyContext, monitor: RemoteMonitor) -> int:
 async def poll_users(context: StandbyContext, monitor: RemoteMonitor) -> None:
     """Implements `RoleAvailability.poll_users`."""
     if _source_for_logins(context, monitor) is not None:
-        # Otherwise a change from before a login could invalidate its token.
+        # Learn the source's latest auth revision before a login. Otherwise an earlier change that
+        # this member notices only afterwards would invalidate the new token.
         with suppress(StandbyError):
             await monitor.observe()
 
@@ -154,7 +155,9 @@ async def log_in_to_primary(
     store = context.applied.auth_store
     if (member := _source_for_logins(context, monitor)) is None:
         if store.is_root(store.identity(name)):
-            return None  # an operator must be able to promote a standby whose source is lost
+            # The source cannot check the password, so root's is checked against the local copy: an
+            # operator must be able to promote a standby whose source is lost.
+            return None
         raise ReadTimeoutError
     revision = _newest_revision(context, monitor)
     request = rpc.AuthenticateRequest(name=name, password=password).SerializeToString()
@@ -171,12 +174,17 @@ def accepts_token(
     context: StandbyContext, monitor: RemoteMonitor, login: AuthIdentity, path: bytes
 ) -> bool:
     """Implements `RoleAvailability.accepts_token`."""
-    # Safety: an older token may come from a password that has been changed.
+    # Safety: a token from before the source's latest auth change may have been issued for a
+    # password that has since been changed.
     if login.revision >= _newest_revision(context, monitor):
         return True
     if path == methods.KEEP_ALIVE.path.encode():
-        return True  # a change to another user must not cost this one its locks
-    # As in `log_in_to_primary`. Such a member forwards nothing.
+        # Accept an older token for lease renewals, or a change to another user would cost this
+        # client its locks.
+        return True
+    # While the source is unreachable, accept root's token, as `log_in_to_primary` accepts root's
+    # login. A member without a source forwards no writes.
     is_cut_off = _source_for_logins(context, monitor) is None
-    # Safety: the source has not checked this login, so it counts only while the source is down.
+    # Safety: the source has not verified this login's password, so the token is accepted only for
+    # root, and only while the source is unavailable.
     return is_cut_off and context.applied.auth_store.is_root(login)

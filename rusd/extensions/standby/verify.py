@@ -63,7 +63,7 @@ def etcd_hash(keyspace: Keyspace, revision: int, compacted: int) -> Steps[int]:
     first step.
     """
     kept_from = REVISION_STRUCT.pack(compacted + 1, 0)
-    # Both scans see the backend as of now.
+    # Open both scans before the first pause, so that they see the same state of the backend.
     first_pass = read_events(keyspace.backend, 0, revision)
     second_pass = read_records(keyspace.backend, 0, revision)
     replaced: set[bytes] = set()
@@ -149,7 +149,10 @@ class Verifier:
         try:
             if not (would_block_clients or self._revision):
                 result = await self._compare_hashes(other)
-                if result is None:  # the observed revision may be compacted by now
+                if result is None:
+                    # The hashes were inconclusive, so the keys are compared instead. Use the
+                    # source's current revision, because hashing takes time, and the earlier one may
+                    # be compacted by now.
                     current = await other.member.observe(with_auth=False)
                     other = replace(other, revision=current.revision)
             result = result or pb.Verification(revision=await self.compare_keys(other))
@@ -164,7 +167,8 @@ class Verifier:
         keyspace = self._context.keyspace
         started_at = self._now()
         try:
-            # Not at a given revision: etcd would return a cached hash for that of a compaction.
+            # Request the hash without a revision. For the revision of a compaction, etcd would
+            # return a cached hash instead of hashing its current data.
             hashed = await other.member.call(methods.HASH_KV, rpc.HashKVRequest(), _HASH_TIMEOUT_S)
         except StatusError as error:
             if error.code != "DEADLINE_EXCEEDED":
@@ -199,7 +203,8 @@ class Verifier:
         while not self._pages.is_done:
             revision = min(their_revision, self._context.keyspace.revision)
             own = await self._pages.read(revision)
-            # The range must be bounded: etcd visits every key in it, whatever the limit.
+            # Bound the request by this page's key range, because etcd visits every key in a range,
+            # whatever the limit.
             request = rpc.RangeRequest(
                 key=own.key,
                 range_end=own.range_end,

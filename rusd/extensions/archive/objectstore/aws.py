@@ -34,7 +34,7 @@ _SETTINGS_ERRORS: Final = (
 contain no secrets.
 """
 
-# These libraries log response bodies and headers, which can contain credentials.
+# Silence botocore and urllib3. They log response bodies and headers, which can contain credentials.
 logging.getLogger("botocore").setLevel(logging.CRITICAL)
 logging.getLogger("urllib3").setLevel(logging.CRITICAL)
 
@@ -159,7 +159,9 @@ class CredentialChain:
                 f"cannot get AWS credentials: {error.operation_name} failed with {code};"
                 " check the role and its trust policy"
             ) from None
-        except Exception as error:  # providers raise many types, whose texts can quote secrets
+        except Exception as error:
+            # Credential providers raise many types of exception, whose messages can quote secrets.
+            # Report only the type.
             raise TransientStoreError(
                 f"cannot get AWS credentials ({type(error).__name__}); check that"
                 " `aws sts get-caller-identity` works in the same environment"
@@ -182,7 +184,8 @@ class CredentialChain:
             source = self._source
             if source is None:
                 session = Session()
-                # These apply to STS. An empty `ca_bundle` would disable verification.
+                # botocore uses these settings when it requests credentials from AWS STS. An empty
+                # `ca_bundle` would disable certificate verification, so True is passed instead.
                 session.set_config_variable("region", self._settings.region)
                 session.set_config_variable("ca_bundle", self._settings.ca_bundle or True)
                 source = self._source = session.get_credentials()

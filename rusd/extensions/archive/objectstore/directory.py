@@ -107,7 +107,8 @@ class DirectoryStore:
     def reader(self, name: str) -> Iterator[ByteReader]:
         def open_file() -> io.FileIO:
             with self._locate_object(name) as (directory, leaf, _):
-                # O_NONBLOCK, because the file may have been replaced by a FIFO meanwhile.
+                # Open with O_NONBLOCK, because the file may have been replaced by a FIFO since it
+                # was checked. Opening a FIFO would block.
                 flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
                 return cleanup.enter_context(io.FileIO(os.open(leaf, flags, dir_fd=directory)))
 
@@ -147,7 +148,8 @@ class DirectoryStore:
             self._calls.clean_up(cleanup.close)
 
     def _open_root(self) -> int:
-        # The root is made only once: if it vanishes later, the archive has been lost or unmounted.
+        # Create the root directory only at the first operation. If it vanishes later, the archive
+        # has been lost or unmounted, and an empty directory would hide that.
         if self._may_create_root and not exists(self._root):
             make_directory(self._root)
         self._may_create_root = False
@@ -169,9 +171,11 @@ class DirectoryStore:
                 if create:
                     with suppress(FileExistsError):
                         os.mkdir(part, 0o700, dir_fd=directory)
-                    # Also if it exists: its creator may not have synced it yet.
+                    # Sync the parent even if the directory already existed, because the process
+                    # that created it may not have synced it yet.
                     syscalls.sync(directory)
-                # Safety: a symbolic link could lead out of the archive.
+                # Safety: never follow a symbolic link, which could lead out of the archive's
+                # directory.
                 flags = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
                 parent = directory
                 directory = os.open(part, flags, dir_fd=directory)
@@ -210,8 +214,9 @@ class DirectoryStore:
             try:
                 yield from self._scan_directory(path, start_after, paths)
             except PermissionError:
-                # The root may be shared with others. Below a prefix, everything is the archive's,
-                # and skipping a directory would silently shorten its history.
+                # A listing of the whole root tolerates unreadable subdirectories, which may belong
+                # to other programs. Below a prefix, everything is the archive's, and skipping a
+                # directory would silently shorten its history.
                 if top or not path:
                     raise
                 yield ObjectInfo(f"{path}/", 0, 0.0, UNREADABLE_VERSION)
@@ -251,7 +256,8 @@ class DirectoryStore:
         """
         for path in list_directory(self._root, _TEMPORARY_PREFIX + "*"):
             with suppress(OSError):
-                # Safety: a recent file may belong to a write in progress.
+                # Safety: delete only old temporary files. A recent one may belong to a write in
+                # progress.
                 if path.lstat().st_mtime < now - _STALE_TEMPORARY_FILE_AGE_S:
                     path.unlink()
 
@@ -272,12 +278,15 @@ class DirectoryStore:
                     try:
                         move(temporary, directory, leaf)
                     finally:
-                        # Also if the name is taken: the caller may rely on the existing object.
+                        # Sync the directory even if the name was taken, because the caller may rely
+                        # on the existing object being durable.
                         syscalls.sync(directory)
                 return
             except FileExistsError:
                 raise ObjectExistsError(f"{self._root / name} already exists") from None
-            except FileNotFoundError:  # `delete` has just removed the empty directory
+            except FileNotFoundError:
+                # A concurrent `delete` has just removed the parent directory because it was empty.
+                # The next attempt creates it again.
                 if attempt == _PUBLISH_ATTEMPTS:
                     raise
 
@@ -287,7 +296,9 @@ class DirectoryStore:
                 with suppress(FileNotFoundError, IsADirectoryError):
                     os.unlink(leaf, dir_fd=directory)
             syscalls.sync(directory)
-        with suppress(OSError):  # the first directory that is not empty
+        # Remove the parent directories that are now empty. `rmdir` fails at the first one that is
+        # not, which ends the loop.
+        with suppress(OSError):
             while parent:
                 parent, _, leaf = parent.rpartition("/")
                 with self._open_directory(parent) as directory:
@@ -295,8 +306,8 @@ class DirectoryStore:
 
 
 def _object_info(name: str, status: os.stat_result) -> ObjectInfo:
-    # Programs can restore mtime, but not ctime. Device and inode numbers can differ between the
-    # clients of a network file system.
+    # The version includes ctime, because a program can set mtime back after changing a file. It
+    # omits device and inode numbers, which can differ between the clients of a network file system.
     version = f"{status.st_size:x}-{status.st_mtime_ns:x}-{status.st_ctime_ns:x}"
     return ObjectInfo(name, status.st_size, status.st_mtime, version)
 
@@ -315,7 +326,8 @@ def _move_if_absent(temporary: Path, directory: int, leaf: str) -> None:
     else:
         temporary.unlink()
         return
-    # Without hard links (FAT, some SMB and FUSE mounts), this is atomic only where locks work.
+    # The file system has no hard links (FAT, some SMB and FUSE mounts), so check and then rename
+    # under a lock. That is atomic only where locks work.
     with suppress(OSError):
         fcntl.flock(directory, fcntl.LOCK_EX)
     try:
@@ -323,5 +335,5 @@ def _move_if_absent(temporary: Path, directory: int, leaf: str) -> None:
     except FileNotFoundError:
         _rename(temporary, directory, leaf)
     else:
-        # Safety: an object is never overwritten.
+        # Safety: the name is taken, and an archive object must never be overwritten.
         raise FileExistsError

@@ -77,7 +77,8 @@ class GcsAzureStore:
         upload_s = timeouts.response_s(_PART_BYTES)
         self._download_client = self._create_client(timeouts.stall_s, retry_s=0)
         self._put_client = self._create_client(timeouts.response_s(4 * CHUNK_BYTES), retry_s=0)
-        # Only obstore can retry a single part. It counts from the start of the first attempt.
+        # Multipart uploads use obstore's own retries, because only obstore can retry a single part.
+        # Its retry timeout counts from the start of the first attempt, so it includes `upload_s`.
         self._upload_client = self._create_client(upload_s, upload_s + timeouts.stream_retry_s)
 
     def scan(self, prefix: str = "", start_after: str = "") -> Iterator[ObjectInfo]:
@@ -89,7 +90,9 @@ class GcsAzureStore:
             current = batches or self._list(prefix, last)
             batches = None
             batch = next(current, ())
-            batches = current  # not reached after a failure: the next attempt lists from `last`
+            # Keep the iterator only after a success. After a failure, `batches` stays None, so the
+            # retry starts a new listing after the name in `last`.
+            batches = current
             return batch
 
         while batch := self._retry(prefix, next_batch):
@@ -120,7 +123,8 @@ class GcsAzureStore:
                         return
                     yield chunk
                 if is_aborted:
-                    raise StoreError("the upload was aborted")  # obstore then deletes its parts
+                    # Raising from the data source makes obstore delete the uploaded parts.
+                    raise StoreError("the upload was aborted")
 
         def upload() -> None:
             with self._mapping_errors(name):
@@ -169,7 +173,9 @@ class GcsAzureStore:
             keys = [self._key(name) for name in batch]
             try:
                 self._calls.run(partial(delete_batch, keys))
-            except StoreError:  # an object is missing, or the account has no batch API
+            except StoreError:
+                # The batch fails if an object is missing, or if the account has no batch API.
+                # Delete the objects one by one instead.
                 for name in batch:
                     self._retry(name, partial(delete_one, name))
 
@@ -179,7 +185,9 @@ class GcsAzureStore:
     def _create_client(self, stall_s: float, retry_s: float) -> AzureStore | GCSStore:
         options: dict[str, Any] = {
             "client_options": {
-                "allow_http": True,  # only an endpoint that the user has configured lacks TLS
+                # Allowing plain HTTP affects only an endpoint that the user has configured. The
+                # default endpoints use TLS.
+                "allow_http": True,
                 "connect_timeout": timedelta(seconds=self._timeouts.stall_s),
                 "read_timeout": timedelta(seconds=stall_s),
                 "timeout": timedelta(days=365),
@@ -234,7 +242,9 @@ class GcsAzureStore:
         try:
             yield
         except (FileNotFoundError, exceptions.NotFoundError):
-            next(self._list(name + "/", ""), None)  # fails if it is the bucket that is missing
+            # A missing bucket gives the same error as a missing object. A listing tells them apart,
+            # because it fails only if the bucket is missing.
+            next(self._list(name + "/", ""), None)
             raise ObjectNotFoundError(f"{self._location}/{name} does not exist") from None
 
     @contextmanager
@@ -249,7 +259,8 @@ class GcsAzureStore:
             raise
         except (exceptions.AlreadyExistsError, exceptions.PreconditionError):
             raise ObjectExistsError(f"{self._location}/{name} already exists") from None
-        except BaseException as error:  # a Rust panic is not an Exception
+        except BaseException as error:
+            # Catch BaseException, because a panic in obstore's Rust code is not an Exception.
             raise _store_error(f"a request for {self._location}/{name} failed", error) from None
 
 

@@ -102,7 +102,8 @@ class S3Store:
         try:
             headers = self._call(BucketRequest("HEAD", self._key(name)))
         except S3RejectedError:
-            # Only the response to a GET says whether the object or the bucket is missing.
+            # A response to HEAD has no body with an error code. Repeat the request as a GET, whose
+            # error says whether the object or the bucket is missing.
             headers = self._calls.retry(partial(self._get_headers, name), self._timeouts.retry_s)
         with self._mapping_parse_errors():
             modified = parsedate_to_datetime(headers["Last-Modified"])
@@ -111,7 +112,7 @@ class S3Store:
     def create(self, name: str, data: bytes) -> None:
         key = self._key(name)
         # Some stores ignore If-None-Match, and nothing in their response shows it. So each attempt
-        # checks first, which leaves only a short race there.
+        # first checks whether the object exists, which leaves only a short race on such stores.
         self._calls.retry(lambda: self._create(key, data), self._timeouts.retry_s)
 
     @contextmanager
@@ -164,7 +165,8 @@ class S3Store:
                     self._abort(upload)
             self._http.close()
 
-        # The process may exit before the writers' threads run again, so this aborts for them.
+        # Abort the multipart uploads in progress here, because the process may exit before their
+        # own threads run again and can do so.
         uploads = self._uploads.copy()
         self._calls.close()
         self._calls.clean_up(release)
@@ -221,9 +223,12 @@ class S3Store:
 
     def _create(self, key: str, data: bytes) -> None:
         exists = ObjectExistsError(f"s3://{self._location.bucket}/{key} already exists")
-        with suppress(S3RejectedError):  # if the cause is not absence, the PUT reports it
+        # HEAD normally fails, because the object does not exist. If it fails for another reason,
+        # the PUT below reports that.
+        with suppress(S3RejectedError):
             self._http.call(BucketRequest("HEAD", key))
-            # Safety: some stores ignore the condition, and would overwrite the object.
+            # Safety: HEAD has found the object. Do not rely on If-None-Match: some stores ignore
+            # it, and would overwrite the object.
             raise exists
         self._calls.check_open()
         if self._has_conditional_put:
@@ -254,7 +259,8 @@ class S3Store:
 
     def _upload_part(self, upload: _MultipartUpload, part: bytes) -> None:
         if not upload.upload_id:
-            with suppress(StoreError):  # it needs a permission that is optional
+            # Cleaning up abandoned uploads needs an optional permission, so a failure is ignored.
+            with suppress(StoreError):
                 self._calls.run(lambda: self._abort_abandoned(upload.key))
             request = BucketRequest(
                 "POST", upload.key, {"uploads": ""}, {_UPLOAD_MARKER: upload.marker}
@@ -283,9 +289,12 @@ class S3Store:
         try:
             self._request_xml(request, "CompleteMultipartUploadResult", retry_s)
         except S3RejectedError:
-            with suppress(S3RejectedError):  # an earlier attempt may have succeeded
+            # An earlier attempt may have completed the upload, and only its response was lost.
+            # Check whether the object exists.
+            with suppress(S3RejectedError):
                 headers = self._call(BucketRequest("HEAD", upload.key), retry_s)
-                # Safety: the object may be another writer's.
+                # Safety: only this upload's random marker proves success. The object may be another
+                # writer's.
                 if headers.get(_UPLOAD_MARKER) == upload.marker:
                     return
             raise
@@ -311,7 +320,8 @@ class S3Store:
                 started = datetime.fromisoformat(entry.findtext("Initiated", "")).timestamp()
                 age_s = parsedate_to_datetime(headers["Date"]).timestamp() - started
             if (
-                # Safety: other uploads may be in progress, or belong to another application.
+                # Safety: abort only old uploads in this directory. Any other may be in progress, or
+                # belong to another application.
                 age_s > _ABANDONED_UPLOAD_AGE_S
                 and other.key[: other.key.rfind("/") + 1] == directory
             ):
@@ -324,5 +334,6 @@ def _version_from_etag(etag: str) -> str:
 
 
 def _object_info(name: str, size: str, modified: datetime, etag: str) -> ObjectInfo:
-    # Listings have milliseconds and headers do not, but `scan` and `stat` must agree.
+    # Round the time down to whole seconds, so that `scan` and `stat` agree: S3 listings have
+    # milliseconds, and response headers do not.
     return ObjectInfo(name, int(size), modified.timestamp() // 1, _version_from_etag(etag))

@@ -147,7 +147,9 @@ class S3Http:
         """
         response = self.send(request)
         root = _parse_xml(_read_bounded(response.chunks))
-        if root.tag == "Error":  # S3 sends the status of a slow operation before it has a result
+        if root.tag == "Error":
+            # S3 sends the HTTP status of a slow operation before it has a result, so a response
+            # with status 200 can still contain an error.
             raise self._error_from_response(request, response.status, root, self._credentials.get())
         if root.tag != tag:
             raise TransientStoreError(
@@ -179,7 +181,8 @@ class S3Http:
             url += "?" + urlencode(request.query, quote_via=quote)
         headers = {**request.headers, "Host": urlsplit(url).netloc}
         if request.body:
-            # Object Lock requires a checksum, and this is the one that all stores accept.
+            # S3 Object Lock requires a checksum of the body, and MD5 is the one that all stores
+            # accept.
             digest = hashlib.md5(request.body, usedforsecurity=False).digest()
             headers["Content-MD5"] = base64.b64encode(digest).decode()
         if request.method in ("PUT", "POST"):
@@ -223,7 +226,9 @@ class S3Http:
                 while chunk := raw.read1(_BLOCK_BYTES, decode_content=False):
                     yield chunk
         finally:
-            raw.close()  # after a complete body, the connection is back in the pool already
+            # Close the connection if the body was not read to its end. After a complete body, the
+            # connection is already back in the pool.
+            raw.close()
             raw.release_conn()
 
     @contextmanager
@@ -266,7 +271,8 @@ def _secrets(credentials: Credentials) -> tuple[str | None, ...]:
 def _connection_pool(url: str, ca_bundle: str) -> urllib3.PoolManager:
     options = list(HTTPConnection.default_socket_options)
     if hasattr(socket, "TCP_NOTSENT_LOWAT"):
-        # Otherwise the kernel accepts megabytes at once, and then blocks as if the link stalled.
+        # Limit the unsent data in the socket's buffer. Otherwise the kernel accepts megabytes at
+        # once, and the next send then blocks for so long that a slow link looks stalled.
         options.append((socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, 4 * _BLOCK_BYTES))
     common: dict[str, Any] = {
         "ca_certs": ca_bundle or None,
@@ -302,7 +308,8 @@ def _parse_xml(body: bytes) -> Element:
     """
 
     def reject_doctype(*_: object) -> None:
-        raise ValueError  # it could declare entities that expand without bound
+        # A DOCTYPE could declare XML entities that expand without bound.
+        raise ValueError
 
     if body.count(b"<") + body.count(b"=") > _MAX_DOCUMENT_NODES:
         return Element("")
@@ -314,7 +321,7 @@ def _parse_xml(body: bytes) -> Element:
     parser.EndElementHandler = builder.end
     parser.CharacterDataHandler = builder.data
     try:
-        # S3 sends spaces to keep a slow request alive
+        # Strip the leading spaces that S3 sends to keep a slow request alive.
         parser.Parse(body.lstrip(), True)  # noqa: FBT003
     except (expat.ExpatError, LookupError, ValueError):
         return Element("")
