@@ -165,7 +165,9 @@ class AutoCompactor:
             self._propose(now, target)
 
     def _propose(self, now: float, target: int) -> None:
-        if not (self._replica.is_leader and self._role.is_writable):  # a standby follows its source
+        # Only the leader of a writable cluster proposes compactions. A standby copies those of its
+        # source instead.
+        if not (self._replica.is_leader and self._role.is_writable):
             return
         self._is_proposal_in_flight = True
         self._log.info("starting auto compaction", revision=target)

@@ -144,7 +144,7 @@ def diagnose(
             else each
             for each in findings
         ]
-    # The leader and a diverged member report the same finding.
+    # Remove duplicates: the leader and a diverged member both report the same finding.
     ordered = sorted(
         dict.fromkeys(findings),
         key=lambda each: (list(Severity).index(each.severity), list(DoctorCheck).index(each.check)),
@@ -227,7 +227,8 @@ def _incomplete_checks(
         for check in (DoctorCheck.CLOCKS, DoctorCheck.BACKUP, DoctorCheck.UPGRADE):
             missing.setdefault(check, reason)
     if not _has_leader(view):
-        # Only a leader detects conflicting logs and writes the archive. Alarms may be outdated.
+        # Without a leader, these checks are unreliable: only a leader detects conflicting logs and
+        # writes the archive, and a member's list of alarms may be outdated.
         for check in (DoctorCheck.HISTORY, DoctorCheck.BACKUP, DoctorCheck.ALARMS):
             missing.setdefault(check, "there is no leader")
     if is_copy_incomplete(view):
@@ -290,12 +291,15 @@ def _check_alarms(
                 )
                 if not can_commit:
                     remedy = f"Free disk space if it is low. {_QUORUM_FIRST_ADVICE}"
-                elif not fences:  # that command disarms all alarms
+                elif not fences:
+                    # Give this advice only without a fence, because `etcdctl alarm disarm` disarms
+                    # all alarms, including the fence.
                     remedy += ". If the alarm remains, run `etcdctl alarm disarm`"
             elif alarm.alarm == CORRUPT:
                 message = "writes are rejected because the members' data differs (alarm CORRUPT)"
-                # A diverged member raises this alarm too. Replacing its data is safe only if a
-                # conflict is ruled out and a quorum agrees on the good copy.
+                # A member whose Raft log has diverged raises the CORRUPT alarm too. Advise
+                # replacing its data only if a history conflict is ruled out and a quorum agrees on
+                # the good copy.
                 remedy = (
                     "Save a snapshot of each member. Then move this member's data elsewhere, and "
                     "start it with an empty data directory"
@@ -429,7 +433,8 @@ def _check_backup(view: MembersResponse, now: float) -> Iterator[Finding]:
             remedy = "Run `rusd archive status`, and check the leader's log and the object store"
             yield Finding(DoctorCheck.BACKUP, Severity.CRITICAL, message, remedy)
         return
-    # A time in the member's future was recorded by a wrong clock, and says nothing about the age.
+    # Ignore a backup time that is in its member's future. A wrong clock recorded it, so it says
+    # nothing about the backup's age.
     reports = [each.report for each in view.members]
     latest = max((x.last_backup for x in reports if x.last_backup <= x.time / 1000), default=0)
     if latest >= now - _MAX_BACKUP_AGE_S:

@@ -159,9 +159,13 @@ class CorruptionChecker:
         if not self._replica.is_ready_leader or self._membership.is_single_member:
             return False
         if not self._role.has_complete_copy:
-            return False  # members may have different parts of the current revision
+            # While a standby copies its source, members may have different parts of the current
+            # revision, so their hashes could differ without any corruption.
+            return False
         if (UNKNOWN_MEMBER_ID, CORRUPT) in self._alarms.active():
-            return False  # a quorum that has formed since may include a copy of the wrong member
+            # An earlier check found no quorum that agrees. Do not blame a member now: a quorum that
+            # has formed since may include a copy of the corrupt member.
+            return False
         own = await self._local_hash(revision)
         hashes = await self._peer_hashes(own)
         if not hashes:
@@ -220,8 +224,8 @@ class CorruptionChecker:
     async def _serve_hash(self, _member: int, body: bytes) -> bytes:
         try:
             (revision,) = _HASH_REQUEST.unpack(body)
-            # The requester has applied this revision. After a linearizable read, so has this
-            # member.
+            # The requester has applied `revision`. A linearizable read makes this member apply it
+            # too, before it is hashed.
             await self._reads.confirm()
             return _HASH_RESPONSE.pack(*await self._local_hash(revision))
         except BackendError as error:
@@ -236,11 +240,13 @@ class CorruptionChecker:
         KeyspaceError.
         """
         keyspace = self._keyspace
-        # Another compaction may be applied before this task resumes.
+        # Check again after each wait, because another compaction may be applied before this task
+        # resumes.
         while keyspace.physically_compacted_revision != keyspace.compacted_revision:
             await self._wait_for_compactor()
         history = await run_steps(hash_history(keyspace, revision))
-        # Lists return the second copy of a small value, which is not in the history.
+        # Also hash the current keys. Range reads return a small value from a second copy, which the
+        # hash of the history does not cover.
         keys = await run_steps(hash_keys(keyspace, history.revision))
         return history._replace(hash=history.hash ^ keys.hash)
 

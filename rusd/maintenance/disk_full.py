@@ -37,6 +37,7 @@ class DiskFullHandler:
             error=disk_full_error,
             advice="free disk space; the member recovers automatically",
         )
-        # Safety: new writes cannot be logged, and would pile up until they time out.
+        # Safety: reject new writes at once. They cannot be appended to the WAL, and would pile up
+        # until they time out.
         self._proposer.reject_requests(DiskFullError)
         self._leadership.review()

@@ -24,7 +24,9 @@ _SLOW_FSYNC_S: Final = 0.016
 _MAX_SLOW_FSYNC_FRACTION: Final = 0.01
 _FSYNC_WINDOW_SAMPLES: Final = 500
 _FSYNC_WINDOW_S: Final = 300.0
-"""A window of fsyncs ends once it has both sizes. The last two windows count as recent."""
+"""A window of WAL fsync samples ends once it has lasted `_FSYNC_WINDOW_S` and has
+`_FSYNC_WINDOW_SAMPLES`. The last two windows count as recent.
+"""
 
 
 class DiskStallMonitor:
@@ -88,7 +90,10 @@ class DiskStallMonitor:
         yield Finding(DoctorCheck.FSYNC, Severity.WARNING, message, remedy)
 
     def _is_slow(self) -> bool:
-        """Includes the last write, or a slow disk would seem healthy until late in each write."""
+        """Returns whether the current or the last WAL write has exceeded the stall timeout.
+
+        Without the last write, a slow disk would seem healthy until late in each write.
+        """
         return self._replica.recent_write_s > self._stall_timeout_s
 
     def _poll(self) -> None:

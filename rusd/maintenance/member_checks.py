@@ -148,7 +148,9 @@ def check_compaction(
     if config.auto_compaction_period or config.auto_compaction_revisions:
         return
     if not role.is_writable:
-        return  # a standby copies its source's compactions, and a fenced cluster does not grow
+        # A cluster that is not writable needs no compaction of its own: a standby copies its
+        # source's compactions, and a fenced cluster does not grow.
+        return
     if keyspace.revision == 1:
         reason = "auto-compaction is off, and no client that could compact has written yet"
         raise IncompleteCheckError(DoctorCheck.COMPACTION, reason)
@@ -182,7 +184,7 @@ def check_bootstrap_flags(config: Config, membership: Membership) -> Iterator[Fi
             "Add --read-replica and --join to its flags",
         )
     others = [each for each in membership.members.values() if membership.local_id != each.ID]
-    # With discovery, --initial-cluster is empty.
+    # With discovery, --initial-cluster is empty, so there are no peer URLs to check.
     if not others or config.join or not config.initial_cluster:
         return
     current = sorted(url for each in others for url in each.peerURLs)
@@ -244,7 +246,9 @@ def check_links(
     disconnected = []
     for id_, member in membership.members.items():
         if peers.active_since(id_) is None:
-            if id_ in round_trips_s or links.is_stalled(id_):  # it needs this link
+            # A missing connection makes the check incomplete only if the link monitor tracks that
+            # link: one between voters, or from a learner to the leader.
+            if id_ in round_trips_s or links.is_stalled(id_):
                 disconnected.append(display_name(member))
         elif links.is_stalled(id_):
             yield Finding(

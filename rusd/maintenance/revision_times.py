@@ -86,7 +86,9 @@ class RevisionTimeIndex:
         """Returns the Unix time. Call it before using the samples, which a clock step changes."""
         before = self._environment.now()
         unix_time = self._environment.time()
-        after = self._environment.now()  # the process may have been paused in between
+        # Read the monotonic clock on both sides of the wall clock. A pause of the process in
+        # between would otherwise look like a clock step.
+        after = self._environment.now()
         offset_s = self._clock_offset_s
         if not before - _MAX_CLOCK_STEP_S <= unix_time - offset_s <= after + _MAX_CLOCK_STEP_S:
             self._clock_offset_s = unix_time - after
@@ -126,7 +128,9 @@ class RevisionTimeIndex:
         """
         if not self._is_running:
             return
-        if self._keyspace.revision < self._revisions[-1]:  # a forced start has lost revisions
+        if self._keyspace.revision < self._revisions[-1]:
+            # The revision has gone back, as when a forced start has lost writes. The samples
+            # describe revisions that no longer exist.
             self.reset()
         self._sample_revision()
         if current_until is not None:
@@ -236,10 +240,13 @@ class RevisionTimeIndex:
         """Appends the new samples to the file in the background, or rewrites it after an error."""
         if self._pending_write is not None:
             if not self._pending_write.done():
-                return  # the disk is slow; the next write includes these samples
+                # The previous write is still running on a slow disk. The next write includes these
+                # samples.
+                return
             if self._pending_write.exception() is not None:
                 self._written_sample_count = 0
-        first = max(0, self._written_sample_count - 1)  # that one has stayed current for longer
+        # Rewrite the last stored sample too, because its `_current_until` may have advanced since.
+        first = max(0, self._written_sample_count - 1)
         self._written_sample_count = len(self._revisions)
         header = 0, math.ceil(1000 * self._clock_offset_s), self._steady_since
         samples = array("q", () if first else header)

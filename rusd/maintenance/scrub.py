@@ -152,8 +152,9 @@ class Scrubber:
             self._timer = None
 
     def _start_pass(self) -> None:
-        # Each checkpoint flushes, and enough flushes start a RocksDB compaction. If that reads a
-        # corrupt block, the database rejects all further writes.
+        # Never scrub data that is known to be corrupt. Each checkpoint flushes, and enough flushes
+        # start a RocksDB compaction. If that reads a corrupt block, the database rejects all
+        # further writes.
         if self._is_stopped or self._corruption_reporter.found:
             self._schedule_next_pass(0)
             return
@@ -169,7 +170,9 @@ class Scrubber:
     def _finish_pass(self, finished: _ScrubPass, error: Exception | None) -> None:
         now = self._environment.now()
         self._running_pass = None
-        if self._is_cancelled(finished.database):  # an error would be about the old database
+        if self._is_cancelled(finished.database):
+            # The member is stopping, or a snapshot has replaced the database. Discard the result,
+            # which is about the old database, and scrub the new one.
             self._start_pass()
             return
         self._is_urgent = False
@@ -178,7 +181,8 @@ class Scrubber:
         previous_sector, since = self._unreadable_since
         if sector != previous_sector:
             self._unreadable_since = sector, now
-        # Safety: a transient read error must not get the member replaced.
+        # Safety: a sector counts as corrupt only once it has stayed unreadable for a while. A
+        # transient read error must not get the member replaced.
         elif sector and now - since >= _MIN_INTERVAL_S:
             error = CorruptBackendError(f"Corruption: {sector}")
         self.last_error = "" if error is None else str(error)
@@ -194,7 +198,7 @@ class Scrubber:
     def _is_cancelled(self, database: Path) -> bool:
         return self._is_stopped or self._engine.path != database
 
-    # On the scrub thread:
+    # The methods below run on the scrub thread.
 
     def _verify(self, database: Path) -> Exception | None:
         """Creates a temporary checkpoint of the database and verifies it, on the scrub thread.
@@ -204,17 +208,22 @@ class Scrubber:
         with temporary_checkpoint_dir(database.parent) as checkpoint:
             try:
                 self._engine.checkpoint(checkpoint)
-            except Exception as error:  # also if a snapshot has closed the database
+            except Exception as error:
+                # A failure to create the checkpoint is not reported as corruption. That step also
+                # fails if installing a snapshot has closed the database.
                 return OSError(str(error))
             try:
                 self._slice_started_at = self._environment.thread_time()
-                # A pass takes minutes, and each link keeps a file on disk that RocksDB may have
-                # replaced. So a link is removed as soon as its file is verified.
+                # The checkpoint's hard links keep files on disk that RocksDB may have replaced, and
+                # a pass takes minutes. So each link is removed as soon as its file is verified.
                 verify_database(checkpoint, lambda: self._throttle(database), Path.unlink)
             except BackendError as error:
-                # The checkpoint's files are links, which are gone when someone reads the message.
+                # Name the database's own file in the error. The checkpoint's hard links are gone by
+                # the time an operator reads the message.
                 return type(error)(str(error).replace(str(checkpoint), str(database)))
-            except Exception as error:  # whatever the cause, the next pass must be scheduled
+            except Exception as error:
+                # Return any other error too, so that `_finish_pass` runs and schedules the next
+                # pass.
                 return OSError(str(error))
         return None
 

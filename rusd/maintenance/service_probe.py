@@ -79,7 +79,9 @@ class ServiceProbe:
         replica = self._replica
         if replica.is_only_voter and replica.applied_index == replica.raw.commit:
             self._on_read(self._now(), None)
-        else:  # also without a leader, because the next one may fail to commit
+        else:
+            # Read even while there is no leader. Otherwise the member would seem healthy for a
+            # while under a new leader that cannot commit.
             self._read_index.wait(partial(self._on_read, self._now()))
 
     def _on_read(self, started_at: float, error: Exception | None) -> None:

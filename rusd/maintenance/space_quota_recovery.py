@@ -112,7 +112,8 @@ class SpaceQuotaRecovery:
             self._is_defrag_postponed = True
             return
         self._needs_defrag = False
-        # A running defragmentation may have passed the data just removed, so another follows it.
+        # A defragmentation that is already running may have passed the data that was just
+        # compacted, so queue another one after it.
         self._is_defrag_queued = defragmenter.is_running
         on_done = (
             self._run_queued_defrag
@@ -168,9 +169,12 @@ class SpaceQuotaRecovery:
         if NOSPACE not in self._alarms:
             return
         is_space_short = self._quota.excess_bytes() > 0
-        if is_space_short or not self._quota.is_memory_short:  # else it cannot help
+        # Skip the compaction if only memory is short. Live keys and leases use that memory, and a
+        # compaction does not remove them.
+        if is_space_short or not self._quota.is_memory_short:
             self._compact()
-        # Safety: clearing the alarm now would let the database outgrow its quota.
+        # Safety: while the database is too large, defragment and keep the NOSPACE alarm. Clearing
+        # it would let the database outgrow its quota.
         if is_space_short:
             if self._needs_defrag:
                 self.defragment_if_needed()
@@ -181,13 +185,15 @@ class SpaceQuotaRecovery:
             self._clear_next_alarm()
 
     def _clear_next_alarm(self) -> None:
-        # Safety: an alarm that an operator has raised is not cleared automatically.
+        # Safety: clear this member's alarm only if its own quota check has raised it. An alarm that
+        # an operator has raised is not cleared automatically.
         if self._quota.has_raised_alarm and self._has_own_alarm():
             self._clear_alarm(self._replica.id, "the database is below its quota again")
             return
         for member, alarm in self._alarms.active():
             is_down = self._raft_transport.is_unreachable_for(member, _MEMBER_DOWN_TIMEOUT_S)
-            # Safety: a running member may still exceed its quota, and clears its own alarm.
+            # Safety: clear another member's alarm only if that member is down. A running member may
+            # still exceed its quota, and clears its own alarm.
             if alarm == NOSPACE and is_down and self._replica.is_ready_leader:
                 self._clear_alarm(member, "that member is down, and the leader is below its quota")
                 return

@@ -36,7 +36,9 @@ from rusd.storage.quarantine import mark_corrupt
 
 _INTERVAL_S: Final = 1.0
 _PEER_TIMEOUT_S: Final = 3.0
-"""A voter that takes longer is left out of one comparison, so that it does not delay the others."""
+"""The timeout for a voter's summary. A voter that takes longer is left out of one comparison, so
+that it does not delay the others.
+"""
 _ADVICE: Final = (
     "A member that a quorum contradicts stops automatically. Otherwise lagging members wait until "
     "you choose the data to keep. First save a snapshot of each member: "
@@ -81,7 +83,7 @@ class SummaryChecker:
         self._periodic.start()
 
     def stop(self) -> None:
-        """Stops it, and cancels one that is in progress."""
+        """Stops the periodic comparison, and cancels one that is in progress."""
         self._periodic.stop()
 
     def record_snapshot(self) -> None:
@@ -89,12 +91,18 @@ class SummaryChecker:
         self._is_copy = True
 
     def is_disputed(self) -> bool:
-        """Returns whether a connected voter has other data. A snapshot could then replace the right
-        data with the wrong. A voter that has stopped must not keep the others from catching up.
+        """Returns whether a connected voter's data differs from this member's, which vetoes
+        snapshots: one could replace the right data with the wrong.
+
+        Disconnected voters do not count, so that a voter that has stopped does not keep the others
+        from catching up.
         """
-        voters = tuple(self.mismatches)  # a snapshot's thread also calls this
+        # Copy the keys, because a snapshot's thread also calls this method.
+        voters = tuple(self.mismatches)
         if voters and self._membership.is_removed:
-            return True  # they have disconnected because their data was chosen
+            # This member was removed, so the differing voters have disconnected because their data
+            # was chosen. The dispute still counts.
+            return True
         return any(self._peers.active_since(each) is not None for each in voters)
 
     def findings(self) -> Iterator[Finding]:
@@ -116,7 +124,9 @@ class SummaryChecker:
         request = pb.SummaryRequest(applied_index=index, commit=commit).SerializeToString()
         responses = await asyncio.gather(*[self._request(each, request) for each in others])
         if self._engine.path != database:
-            return  # a snapshot has replaced the data that was compared
+            # A snapshot was installed during the requests, so `own` describes data that no longer
+            # exists.
+            return
         by_voter = dict(zip(others, responses, strict=True))
         summaries = {each: tuple(found.values) for each, found in by_voter.items() if found.values}
         summaries[local_id] = own
@@ -125,16 +135,19 @@ class SummaryChecker:
         self._record_mismatches(summaries, others)
         learners = {local_id} - voters
         copies = {each for each, found in by_voter.items() if found.is_copy}
-        # Safety: a copy of a corrupt member would outvote the intact one.
+        # Safety: voters whose data is an unconfirmed snapshot of another member do not count. A
+        # corrupt member and its copy would otherwise outvote the intact one.
         witnesses = {each: found for each, found in summaries.items() if each not in copies}
-        # Safety: only a member that a quorum contradicts stops.
+        # Safety: stop this member only if a quorum of voters agrees on another summary. In any
+        # other mismatch, its data may be the good copy.
         if local_id in find_corrupt_members(witnesses, len(others) + 1, learners):
             self._stop_member()
         elif voters <= summaries.keys() and not self.mismatches:
             self._confirmed = own
             if self._is_copy:
                 self._is_copy = False
-                # If this fails, the next start only has to confirm the data again.
+                # If deleting the marker file fails, the only effect is that the next start has to
+                # confirm the data again.
                 self._threads.submit((database / UNCONFIRMED_FILE).unlink)
 
     def _summary_at(self, index: int) -> StateSummary | None:
@@ -162,7 +175,8 @@ class SummaryChecker:
         except (DecodeError, *UNCONFIRMED_READ_ERRORS) as error:
             raise PeerCallError(str(error) or type(error).__name__) from None
         has_same_history = replica.raw.compare_position(commit) is Relation.CONTAINS
-        # Safety: totals of different histories say nothing about corruption.
+        # Safety: return no summary if the requester's Raft log may differ from this member's. The
+        # summaries would then differ without any corruption.
         summary = self._summary_at(request.applied_index) if has_same_history else None
         return pb.SummaryResponse(values=summary, is_copy=self._is_copy).SerializeToString()
 
@@ -181,7 +195,8 @@ class SummaryChecker:
     def _stop_member(self) -> None:
         reason = f"a quorum contradicts this member's data: {'; '.join(self.mismatches.values())}"
         try:
-            # Safety: otherwise a restart would serve the corrupt data again.
+            # Safety: record the corruption on disk, or a restart would serve the corrupt data
+            # again.
             mark_corrupt(self._data_dir, reason)
         except OSError as error:
             self._log.warn("failed to record the corruption; a restart will forget it", error=error)
