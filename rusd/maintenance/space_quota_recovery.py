@@ -36,6 +36,10 @@ _COOLDOWN_FACTOR: Final = 20
 """The cool-down after a defragmentation, as a multiple of its duration."""
 _COOLDOWN_SPACE_FRACTION: Final = 0.25
 """The cool-down ends early when writes have used this fraction of the remaining quota."""
+_REPORTED_SIZE_FRACTION: Final = 0.99
+"""A defragmentation is recorded as a remediation event only if it shrinks the database below this
+fraction of its earlier size, so that those that free almost nothing are not reported.
+"""
 
 
 class SpaceQuotaRecovery:
@@ -146,7 +150,8 @@ class SpaceQuotaRecovery:
         now = self._loop.time()
         self._cooldown_ends_at = now + _COOLDOWN_FACTOR * (now - started_at)
         self._cooldown_max_bytes = size + _COOLDOWN_SPACE_FRACTION * (quota_bytes - size)
-        if size_before > NEAR_QUOTA_FRACTION * quota_bytes and size < 0.99 * size_before:
+        has_shrunk = size < _REPORTED_SIZE_FRACTION * size_before
+        if size_before > NEAR_QUOTA_FRACTION * quota_bytes and has_shrunk:
             freed = _format_mib(size_before - size)
             self._remediation_log.record(
                 "reclaimed", f"reclaimed {freed} by defragmenting near the quota", size=size

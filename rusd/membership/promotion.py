@@ -18,6 +18,10 @@ from rusd.statemachine.ids import LearnerOrigin
 from rusd.statemachine.membership import Membership
 
 _POLL_INTERVAL_S: Final = 0.5
+_OWN_PROMOTION_WAIT_POLLS: Final = 6
+"""For how many of the leader's polls a learner that replaces a voter waits for its own promotion.
+The wait is limited, because the promotion may depend on other members.
+"""
 
 
 def next_promotions(
@@ -51,7 +55,7 @@ async def wait_for_own_promotion(membership: Membership) -> None:
     voter itself. It waits no longer, because its promotion may depend on other members.
     """
     with suppress(TimeoutError):
-        async with asyncio.timeout(6 * _POLL_INTERVAL_S):
+        async with asyncio.timeout(_OWN_PROMOTION_WAIT_POLLS * _POLL_INTERVAL_S):
             while membership.awaits_promotion:
                 local = membership.members[membership.local_id]
                 if membership.learner_origin(local) is not LearnerOrigin.REPLACES:

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
+from typing import Final
 
 from rusd.membership.monitor import HistoryMonitor
 from rusd.node.raft_transport import RaftTransport
@@ -9,6 +10,15 @@ from rusd.node.replica import Replica
 from rusd.raft.message import RaftConfig as RaftConfig
 from rusd.runtime.log import Logger
 from rusd.statemachine.membership import Membership
+
+_EXIT_DELAY_ELECTION_TIMEOUTS: Final = 3
+"""For how many election timeouts a member keeps running after it has applied its own removal. The
+other members may still need its vote to elect a leader.
+"""
+_LEADER_WAIT_ELECTION_TIMEOUTS: Final = 2
+"""For how many election timeouts a member waits after peers have reported its removal. If it has a
+leader by then, its own cluster still works, and the reports are ignored.
+"""
 
 
 class RemovalHandler:
@@ -56,7 +66,8 @@ class RemovalHandler:
         # Until the other members know of the removal, they may need this member's vote to elect a
         # leader. Once they know, they reject its connections, and it exits immediately.
         if self._membership.is_removed and not self._replica.is_leader:
-            self._loop.call_later(3 * self._election_timeout_s, self._start_removal_task)
+            delay_s = _EXIT_DELAY_ELECTION_TIMEOUTS * self._election_timeout_s
+            self._loop.call_later(delay_s, self._start_removal_task)
 
     def on_rejected_as_removed(self, member: int) -> None:
         """Handles a peer that refuses this member's connection because this member was removed from
@@ -76,7 +87,8 @@ class RemovalHandler:
         # Safety: require reports from two peers, if there are that many. A single peer with a
         # divergent Raft log must not stop this member.
         elif len(self._peers_reporting_removal) >= min(2, len(others)):
-            self._loop.call_later(2 * self._election_timeout_s, self._exit_if_leaderless)
+            delay_s = _LEADER_WAIT_ELECTION_TIMEOUTS * self._election_timeout_s
+            self._loop.call_later(delay_s, self._exit_if_leaderless)
 
     def _exit_if_leaderless(self) -> None:
         leader = self._replica.leader

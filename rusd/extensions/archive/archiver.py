@@ -57,6 +57,10 @@ _INITIAL_FLAGS_TIMEOUT_S: Final = 10.0
 archiving anyway. It waits because any voter may have an encryption key.
 """
 _MAX_STATUS_AGE_S: Final = 30.0
+_LEADER_TRANSFER_WAIT_TICKS: Final = 3
+"""For how many ticks a new leader that could not use the archive waits before it tries to write, so
+that leadership can first move to a member that can.
+"""
 _FLUSH_TIMEOUT_S: Final = 5.0
 """The time limit for archiving the remaining changes at shutdown. It is short because Docker kills
 a container 10 s after SIGTERM.
@@ -412,7 +416,7 @@ class Archiver:
         if self._local_failure and not self._replica.is_only_voter:
             # This member has recently been unable to use the archive, perhaps because it sees a
             # different store at the URL. Give a leader transfer time to happen first.
-            await asyncio.sleep(3 * _TICK_S)
+            await asyncio.sleep(_LEADER_TRANSFER_WAIT_TICKS * _TICK_S)
         backoff = Backoff(_TICK_S / 4, self._limits.max_backoff_s, self._context.environment.random)
         while True:
             started_at = self._now()

@@ -43,6 +43,10 @@ _Result = TypeVar("_Result")
 CALL_TIMEOUT_S: Final = 10.0
 NOT_SENT: Final = "the connection was closed before the request was sent"
 _MIN_PROBE_TIMEOUT_S: Final = 3.0
+_PROBE_TIMEOUT_PER_OBSERVED_S: Final = 4
+"""The seconds added to `_MIN_PROBE_TIMEOUT_S` for each second that the last observation took, so
+that a slow or distant member is not taken for a failed one.
+"""
 _MAX_CONCURRENT_CALLS: Final = 64
 _RENEWALS_PER_STREAM: Final = 32
 _REQUIRE_LEADER: Final = (("hasleader", "true"),)
@@ -228,7 +232,8 @@ class RemoteMember:
         """Reads the cluster's state. `with_auth` costs etcd one entry in its Raft log."""
         started_at = self._now()
         observation = await self._observe(with_auth)
-        needed_s = min(_MIN_PROBE_TIMEOUT_S + 4 * (self._now() - started_at), CALL_TIMEOUT_S)
+        margin_s = _PROBE_TIMEOUT_PER_OBSERVED_S * (self._now() - started_at)
+        needed_s = min(_MIN_PROBE_TIMEOUT_S + margin_s, CALL_TIMEOUT_S)
         self._probe_timeout_s = max(needed_s, (needed_s + self._probe_timeout_s) / 2)
         return observation
 

@@ -18,6 +18,8 @@ _T = TypeVar("_T")
 _CLEANUP_GRACE_S: Final = 0.5
 _FIRST_BACKOFF_S: Final = 0.1
 _MAX_BACKOFF_S: Final = 5.0
+_MIN_UPLOAD_BYTES_PER_S: Final = 62_500
+"""The slowest rate (0.5 Mbit/s) at which a buffered upload may drain without timing out."""
 
 
 class TransientStoreError(StoreError):
@@ -49,7 +51,7 @@ class StoreTimeouts:
         The upload may still be in the buffers of the kernel or of a proxy, where its progress is
         invisible. This lets them drain at 0.5 Mbit/s.
         """
-        return self.stall_s + sent_bytes / 62_500
+        return self.stall_s + sent_bytes / _MIN_UPLOAD_BYTES_PER_S
 
 
 class CallRunner:
