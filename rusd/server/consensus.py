@@ -85,7 +85,8 @@ class Consensus:
         """
         self.availability: RoleAvailability = PrimaryAvailability(storage.role)
         timeout_s = limits.request_timeout_s
-        # Components subscribe to events when they are created, and are called in that order.
+        # The order of these calls matters: components subscribe to events when they are created,
+        # and subscribers are called in the order in which they subscribed.
         self._create_replica(config, storage, persisted, on_failure)
         self._create_peer_transport(config, storage)
         self._create_replication(storage)
@@ -121,8 +122,11 @@ class Consensus:
         )
 
     def _create_peer_transport(self, config: Config, storage: Storage) -> None:
-        history: CommittedHistory = self.raw_node  # the factory's arguments are not type-checked
-        # The transport has no peers, and so calls nothing, until `_connect_components`.
+        # The annotation makes mypy check that `RawNode` is a `CommittedHistory`. The arguments of
+        # `create_peer_transport` are not type-checked.
+        history: CommittedHistory = self.raw_node
+        # Some of these callbacks use components that do not exist yet. That is safe because the
+        # transport has no peers, and so calls nothing, until `_connect_components`.
         self.peers = self._environment.create_peer_transport(
             storage.membership.cluster_id,
             storage.membership.local_id,
@@ -169,7 +173,8 @@ class Consensus:
 
     def _wants_snapshot(self, message: Message) -> bool:
         is_vetoed = any(veto() for veto in self.snapshot_vetoes)
-        # Safety: a disputed copy must not overwrite this member's data.
+        # Safety: while members disagree about their data, a snapshot could overwrite the correct
+        # copy with the wrong one. The summary checker vetoes snapshots during that time.
         return not is_vetoed and self.replica.wants_snapshot(message)
 
     def _create_write_path(
@@ -210,12 +215,18 @@ class Consensus:
 
     def _create_read_path(self, storage: Storage, timeout_s: float) -> None:
         self.read_index = ReadIndexBatcher(self.replica, timeout_s, self._environment)
-        """For jobs that confirm this cluster's own state. Services use `read_barrier`."""
+        """Linearizable reads for background jobs, which confirm this cluster's own state.
+
+        Client services use `read_barrier` instead.
+        """
         self.read_barrier = ReadBarrier(self.replica, self.read_index, storage.role)
 
     def _create_leadership(self, config: Config, storage: Storage, timeout_s: float) -> None:
         self.leader_transfer = LeaderTransfer(self.replica, storage.membership, timeout_s)
-        """For the operator's transfers. `leadership` decides all others."""
+        """Carries out the leader transfers that an operator requests.
+
+        Automatic transfers go through `leadership`, which decides whether to make them.
+        """
         self.remediation_log = RemediationLog(self._log, self._environment.time)
         self.election_log = ElectionLog(self.replica, self.peers, self._environment.time)
         self.links = LinkMonitor(self.replica, self.peers, config.election_timeout)
@@ -269,12 +280,15 @@ class Consensus:
         )
 
     def register_standby(self, availability: RoleAvailability, leases: PrimaryLeases) -> None:
-        """Replaces the defaults for a primary. Call it before the services are created."""
+        """Replaces a primary's availability and lease handling with those of the standby extension.
+
+        Call it before the services are created, because they keep references to both objects.
+        """
         self.availability = availability
         self.leases = leases
 
     def _connect_components(self, config: Config, storage: Storage) -> None:
-        """Lets events flow. Every component must exist by now."""
+        """Connects the components' callbacks and starts the replica. All components must exist."""
         self.peers.register_stream_handler(ConnectionType.SNAPSHOT, self.snapshot_receiver.receive)
         self.leadership.on_priority_transfer.append(self.lease_expirer.prepare_transfer)
         self.snapshot_sender.on_sent.append(self.raw_node.report_snapshot_sent)

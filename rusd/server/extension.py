@@ -1,4 +1,4 @@
-"""The protocol between a member and its extensions, and all that they may use of it.
+"""The hooks that an extension implements, and the parts of a member that it may use.
 
 The core never imports an extension. It gets them from `rusd.extensions`, through its caller.
 """
@@ -57,7 +57,10 @@ class ReplicatedState(Protocol):
         """Raises AuthError unless a user may make a parsed request of a `RequestKind`."""
 
     def observe_lease_deletions(self, observe: Callable[[LeaseDeletion], None]) -> None:
-        """Has `observe` called for the keys of each lease that ends. It must not raise."""
+        """Calls `observe` with the keys of each lease that is revoked or expires.
+
+        `observe` must not raise.
+        """
 
 
 class Node(Protocol):
@@ -79,7 +82,7 @@ class Node(Protocol):
 
 
 class ClientApi(Protocol):
-    """The path of a client's call through this member."""
+    """The components through which a client's call passes on this member."""
 
     dispatcher: BatchDispatcher
     authenticator: Authenticator
@@ -111,40 +114,48 @@ class Extension:
         """Creates the extension's components, once the member has recovered its data."""
 
     def serve(self, _api: ClientApi, /) -> Sequence[Rpc]:
-        """Connects it to the calls of clients, and returns its own RPCs. Each must have
-        `Access.ANY_USER` or `Access.ROOT`, so that only authenticated calls reach it.
+        """Connects the extension to client calls, and returns the extension's own RPCs.
+
+        Each RPC must have `Access.ANY_USER` or `Access.ROOT`, so that only authenticated calls
+        reach it.
         """
         return ()
 
     def metrics(self) -> Sequence[MetricFamily]:
-        """Returns its metrics. Called once."""
+        """Returns the extension's metrics. Called once."""
         return ()
 
     def pages(self, _metrics: Sequence[MetricFamily], /) -> Mapping[str, HttpHandler]:
-        """Returns its unauthenticated HTTP pages by path, given all metrics. Called once."""
+        """Returns the extension's unauthenticated HTTP pages by path.
+
+        It is called once, with all of the member's metrics.
+        """
         return {}
 
     def start(self) -> None:
-        """Starts its background work. The member may have no leader yet."""
+        """Starts the extension's background work. The member may have no leader yet."""
 
     async def wait_until_ready(self) -> None:
-        """Delays serving clients, after the member has applied the committed log."""
+        """Waits until the extension is ready. The member does not serve clients before that.
+
+        It is called after the member has applied the committed log.
+        """
 
     def findings(self) -> Iterable[Finding]:
-        """Returns its current problems on this member, for `rusd doctor`."""
+        """Returns the extension's current problems on this member, for `rusd doctor`."""
         return ()
 
     def report(self, into: Report) -> None:
-        """Adds its status to this member's part of `Overview.Members`."""
+        """Adds the extension's status to this member's part of `Overview.Members`."""
 
     def end_calls(self) -> None:
-        """Fails its long-running calls, which would delay the shutdown that has begun."""
+        """Fails the extension's long-running calls, which would delay the member's shutdown."""
 
     async def drain(self) -> None:
-        """Finishes its work after the last proposal. Skipped if the member has failed."""
+        """Finishes the extension's work after the last proposal. Skipped if the member failed."""
 
     async def stop(self) -> None:
-        """Cancels its background work, before the member disconnects from its peers."""
+        """Cancels the extension's background work, before the peer connections are closed."""
 
     def close(self) -> None:
-        """Releases what it still holds. Also called if the member could not be opened."""
+        """Releases the extension's resources. Also called if the member could not be opened."""

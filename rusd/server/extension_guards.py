@@ -21,7 +21,8 @@ def check_role(config: Config, role: StandbyState) -> None:
             "by this member's data, the cluster is a standby or is finishing its promotion, but the"
             " standby extension is off. Add standby to --extensions, and start the member again"
         )
-    # Safety: that includes every restored backup, which cannot know of a later switchover.
+    # Safety: a cluster that has data and was never a standby must not become one. That includes
+    # every restored backup, which cannot know whether a switchover happened after it was taken.
     if config.standby_of and not (role.state.version or role.is_pristine):
         raise BootstrapError(
             "--standby-of: this cluster already has data, its own or from a restore, which was left"
@@ -32,8 +33,10 @@ def check_role(config: Config, role: StandbyState) -> None:
 
 
 def guard_role(config: Config, role: StandbyState, fail: Callable[[Exception], None]) -> None:
-    """Has `fail` called if the cluster takes a role that this member cannot serve. As the leader,
-    it would copy nothing, and would expire leases that the former source still renews.
+    """Calls `fail` if the cluster becomes a standby while this member's standby extension is off.
+
+    If such a member became the leader, it would copy nothing from the source, and would expire
+    leases that the former source still renews.
     """
 
     def check() -> None:
@@ -43,14 +46,17 @@ def guard_role(config: Config, role: StandbyState, fail: Callable[[Exception], N
             fail(error)
 
     if "standby" not in config.extensions:
-        # Safety: the cluster can become a standby while this member runs.
+        # Safety: a check at startup is not enough, because the cluster can become a standby while
+        # this member runs.
         role.on_change.append(check)
         check()
 
 
 class ArchiveGuard(Extension):
-    """Stands in for the archive extension while that is off. If the cluster has an archive, the
-    member reports that and yields leadership. It does not stop: a backup must not cost the quorum.
+    """Stands in for the archive extension on a member on which that extension is off.
+
+    If the cluster has an archive, the member reports that it cannot write it, and yields
+    leadership. It keeps running, because a problem with backups must not cost the quorum.
     """
 
     def attach(self, state: ReplicatedState, node: Node, _environment: Environment) -> None:

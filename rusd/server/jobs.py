@@ -1,4 +1,4 @@
-"""The part of a member that works without being requested to: maintenance and repair."""
+"""Creates, starts and stops a member's background jobs for maintenance and repair."""
 
 import asyncio
 from collections.abc import Callable
@@ -62,7 +62,7 @@ class ShutdownCallbacks(NamedTuple):
 
 
 class BackgroundJobs:
-    """A member's background jobs. They use its storage and consensus, which do not know them."""
+    """A member's background jobs. They depend on `Storage` and `Consensus`, never the reverse."""
 
     def __init__(
         self,
@@ -81,7 +81,8 @@ class BackgroundJobs:
         self._log = log
         self._loop = asyncio.get_running_loop()
         self.remediation_log = consensus.remediation_log
-        # Jobs subscribe to events when they are created, and are called in that order.
+        # The order of these calls matters: jobs subscribe to events when they are created, and
+        # subscribers are called in the order in which they subscribed.
         self._create_storage_jobs(config, storage, consensus)
         self._create_compaction_jobs(config, storage, consensus)
         self._create_space_quota_jobs(config, storage, consensus)
@@ -332,7 +333,8 @@ class BackgroundJobs:
             consensus.leadership,
             self.disk_stall_monitor,
             self.scrubber,
-            # Without fsync, a power loss would leave the backend ahead of the WAL.
+            # With --unsafe-no-fsync there are no periodic flushes. A flush is durable and the WAL
+            # is not, so a power loss would leave the backend ahead of the WAL.
             *(() if config.unsafe_no_fsync else (self.flusher,)),
             *(() if self._auto_compactor is None else (self._auto_compactor,)),
             create_prefix_quota_counter(consensus.proposer, consensus.replica, storage.keyspace),
@@ -388,12 +390,18 @@ class BackgroundJobs:
 
     async def close(self) -> None:
         """Stops the compactor, and waits for the threads that the jobs own."""
-        self.compactor.stop()  # not earlier: draining requests may wait for a physical compaction
+        # The compactor stops here and not in `stop`, because requests that are still draining may
+        # be waiting for a physical compaction.
+        self.compactor.stop()
         await self.scrubber.close()
         await self._identity_file.close()
 
     def _forget_seeding_times(self) -> None:
-        """Keeps the time of a standby's seeding from being shown as that of the seeded writes."""
+        """Resets the index of revision times when a standby's seeding completes.
+
+        Otherwise the copied revisions would be shown with the time of the seeding, as if they had
+        been written then.
+        """
         if self._role.has_complete_copy and not self._had_complete_copy:
             self.revision_times.reset()
         self._had_complete_copy = self._role.has_complete_copy

@@ -55,7 +55,10 @@ _DRAIN_TIMEOUT_S: Final = 5.0
 """How long in-flight calls may continue during a graceful shutdown."""
 _MEMORY_LIMIT_POLL_INTERVAL_S: Final = 5.0
 _JSON_BYTES_PER_TXN_OP: Final = 1024
-"""The field names of a compare, a success and a failure operation in JSON, with all fields."""
+"""The allowance for JSON field names in a gateway request, per unit of --max-txn-ops.
+
+It covers one compare, one success operation and one failure operation, each with all its fields.
+"""
 
 
 class Listeners:
@@ -120,13 +123,16 @@ class Listeners:
             pages.update(extension.pages(self._metrics_handler.families))
         self.http_paths = tuple(pages)
         """The HTTP paths of the client port, excluding those of the JSON gateway."""
-        # Its budget is outside the pool, so that full client ports cannot fail a liveness probe.
+        # The metrics server has its own memory budget, outside the clients' pool. Otherwise clients
+        # that exhaust the pool could make a liveness probe fail.
         limits = replace(server.limits, max_total_buffered_bytes=plan_memory().min_share_bytes)
         self._metrics_server = Server((), HttpRouter(monitoring_routes).handle, limits, server.log)
 
     def _record_missed_logins(self) -> None:
-        """Accepts the tokens that were issued while this member was down, as etcd does, but only
-        if that was too short a time for any of them to expire.
+        """Accepts the auth tokens that were issued while this member was down, as etcd does.
+
+        It does so only if the downtime was shorter than the token TTL, so that none of them can
+        have expired.
         """
         member = self._member
         last_index = member.consensus.raw_node.last_index
@@ -220,7 +226,7 @@ class Listeners:
             await _serve_at(
                 address, self._client_server, self._tls, protocols, self._fd_budget.clients, sockets
             )
-            # Scripts wait for etcd's words.
+            # This log line keeps etcd's wording, because scripts wait for it.
             is_local = address.host in ("127.0.0.1", "::1")
             risk = ", to this machine only" if is_local else "; this is strongly discouraged!"
             how = f"insecurely{risk}" if address.is_plain else "securely"
@@ -240,7 +246,8 @@ class Listeners:
         member = self._member
         if not failed:
             await member.step_down()
-        # GOAWAY comes before the streams end, or clients would reopen them on this member.
+        # Send GOAWAY before the services end their streams. Otherwise clients would reopen the
+        # streams on this member.
         self._client_server.send_goaway()
         await self._services.stop()
         self._memory_limit_poll.stop()
@@ -432,7 +439,8 @@ async def _serve_at(
 def _server_limits(config: Config) -> ServerLimits:
     return ServerLimits(
         max_message_bytes=config.max_request_bytes + GRPC_OVERHEAD_BYTES,
-        # Base64 makes a message a third longer, and JSON names each field of each operation.
+        # A JSON gateway request is larger than its protobuf form: base64 adds a third, and JSON
+        # names each field of each transaction operation.
         max_http1_body_bytes=2 * (config.max_request_bytes + GRPC_OVERHEAD_BYTES)
         + _JSON_BYTES_PER_TXN_OP * config.max_txn_ops,
         max_open_streams=min(

@@ -234,7 +234,7 @@ class _StartPlan:
     """What a start does with the data directory."""
 
     identity: MemberIdentity | None
-    """The member to create in an empty directory; None if it `is_resuming`."""
+    """The member to create in an empty directory; None if the member resumes with its data."""
     forces_new_cluster: bool
     clears_divergence: bool
     resolution: Resolution
@@ -258,7 +258,8 @@ async def _plan_start(
     data_dir = Path(config.data_dir)
     resolution = read_pending_resolution(data_dir, environment.time())
     is_force_requested = resolution.force_new_cluster or (
-        # Safety: a flag that was left in place must not remove the members again.
+        # Safety: the marker file shows that --force-new-cluster was already applied. If the flag
+        # was left in place, a restart must not remove the members that have joined since.
         config.force_new_cluster and not exists(data_dir / _FORCED_MARKER_FILE)
     )
     if is_force_requested:
@@ -270,8 +271,9 @@ async def _plan_start(
     if local.data_state in (DataDirState.EMPTY, DataDirState.QUARANTINED):
         discovered_config = await discover_initial_cluster(config, log)
         if dial and config.discovery_srv and not config.peer_trusted_ca_file:
-            # As in etcd. Forged DNS records can name hosts with valid certificates, but
-            # not for the domain. Later starts have the hosts from the data directory.
+            # As in etcd, require peer certificates to be valid for the discovery domain. Forged SRV
+            # records can name hosts that have valid certificates, but not for that domain. Later
+            # starts take the hosts from the data directory, and need no such check.
             dial = dial.with_server_name(config.discovery_srv.removesuffix("."))
     peer_environment = _with_peer_dialer(environment, config, dial)
     identity = await StartupProcedure(
@@ -297,7 +299,9 @@ def _open_storage(
     if plan.clears_divergence:
         quarantine.clear_divergence(data_dir)
     if plan.identity is not None and plan.identity.is_joining:
-        set_format(data_dir, 1)  # until a snapshot tells the cluster's feature level
+        # A joining member does not know the cluster's feature level yet, so its directory starts
+        # with the format of level 1. Installing a snapshot upgrades the format to the cluster's.
+        set_format(data_dir, 1)
     engine = environment.open_engine(
         data_dir / "member", is_small=0 < config.quota_backend_bytes < SMALL_DATABASE_BYTES
     )
@@ -399,7 +403,8 @@ def _with_peer_dialer(
 def _proposal_limits(config: Config) -> ProposalLimits:
     return ProposalLimits(
         max_queued_bytes=plan_memory().min_share_bytes,
-        request_timeout_s=5.0 + 2 * config.election_timeout,  # as in etcd
+        # etcd computes its request timeout with the same formula.
+        request_timeout_s=5.0 + 2 * config.election_timeout,
         slow_apply_s=config.warning_apply_duration,
         slow_request_s=config.warning_unary_request_duration,
     )

@@ -21,7 +21,10 @@ from rusd.statemachine.entry import RequestKind
 
 _RETRY_DELAY_S: Final = 0.1
 _FAILURES_PER_WARNING: Final = 50
-"""A few failures are normal, because other members take the same steps."""
+"""The number of failed proposals per logged warning.
+
+A few failures are normal, because other members take the same steps at the same time.
+"""
 
 
 async def enable_auth(member: Member, hasher: PasswordHasher, password: str, log: Logger) -> None:
@@ -36,7 +39,8 @@ async def enable_auth(member: Member, hasher: PasswordHasher, password: str, log
         if member.consensus.replica.divergence is not None:
             raise DivergedError
         kind, request = await _next_step(store, hasher, password)
-        # Without an identity, a late request cannot change root's password.
+        # The proposal has no identity, so the state machine rejects it once auth is enabled. A
+        # delayed proposal therefore cannot change root's password in a protected cluster.
         proposal = ProposalWaiter(identity=None)
         member.consensus.proposer.propose(kind, request.SerializeToString(), request, proposal, 0)
         failure = await proposal.failure
@@ -67,8 +71,8 @@ async def _next_step(store: AuthStore, hasher: PasswordHasher, password: str) ->
         return RequestKind.ROLE_ADD, rpc.AuthRoleAddRequest(name=ROOT)
     if ROOT not in root.roles:
         return RequestKind.USER_GRANT_ROLE, rpc.AuthUserGrantRoleRequest(user=ROOT, role=ROOT)
-    # Anyone could have set the password while auth was disabled. A root user without a password
-    # logs in only with a certificate.
+    # Replace an existing root password that differs, because anyone could have set it while auth
+    # was disabled. A root user without a password is left alone: it logs in only by certificate.
     if not root.options.no_password and not await hasher.is_unchanged(password, root.password):
         hashed = (await hasher.hash(password)).decode()
         change = rpc.AuthUserChangePasswordRequest(name=ROOT, hashedPassword=hashed)

@@ -64,7 +64,7 @@ def run(
     After a signal, that is the negated signal number, as in `subprocess`. `on_ready` is called once
     the member serves clients. `extension_types` are those that `config` names.
     """
-    # Prints the Python stack if native code crashes.
+    # faulthandler prints the Python stack if native code crashes.
     faulthandler.enable()
     ignore_sighup()
     log = _open_log(config)
@@ -73,12 +73,15 @@ def run(
         limit_memory(config.memory_limit)
         _log_start(config, log)
         _import_optional_modules(config)
-        with private_files():  # not the log, which monitoring may read as another user
+        # The log was opened before this point, so the restrictive umask does not apply to it.
+        # Monitoring may read the log as another user.
+        with private_files():
             outcome: int | RestartRequest = RestartRequest()
             while isinstance(outcome, RestartRequest):
                 _adopt_etcd_data(config, log)
                 outcome = _run_once(config, log, extension_types, on_ready, outcome, environment)
-                # The database closes only when the last reference to it is freed.
+                # RocksDB closes only when the last reference to it is freed. Collect the previous
+                # run's objects, including frozen ones, before the database is reopened.
                 if isinstance(outcome, RestartRequest):
                     gc.unfreeze()
                     gc.collect()
@@ -109,7 +112,8 @@ def _adopt_etcd_data(config: Config, log: Logger) -> None:
                 f"--standby-of: {data_dir} holds etcd's data, which was left unchanged; a"
                 " standby needs an empty data directory of its own"
             )
-        from rusd.backup.etcd_import import convert_etcd_data_dir  # few starts need it
+        # Imported here because few starts have to convert etcd's data.
+        from rusd.backup.etcd_import import convert_etcd_data_dir
 
         convert_etcd_data_dir(data_dir, config.wal_dir, log)
     reject_overlooked_etcd_data(data_dir, data_dir)
@@ -148,15 +152,21 @@ def _open_log(config: Config) -> Logger:
 
 
 def _import_optional_modules(config: Config) -> None:
-    """Imports what the flags make a member need later, when an upgrade may have replaced it."""
-    if config.join or config.uses_discovery:  # used again if the member loses its data
+    """Imports the modules that this configuration would otherwise load on first use.
+
+    By that time, an upgrade may have replaced their files with those of another version.
+    """
+    # Joining and discovery use the client again if the running member loses its data.
+    if config.join or config.uses_discovery:
         configure_grpc()
         import_module("rusd.client.api")
         import_module("rusd.client.connection")
-    if config.peer_trusted_ca_file or config.peer_client_cert_auth:  # for reverse lookups
+    # Checking a peer's certificate can need a reverse DNS lookup of the peer's address.
+    if config.peer_trusted_ca_file or config.peer_client_cert_auth:
         import_module("dns.resolver")
     if config.auth_token.startswith("jwt"):
-        with suppress(ImportError):  # cryptography imports it for its first ECDSA signature
+        # cryptography imports this module lazily, when it makes its first ECDSA signature.
+        with suppress(ImportError):
             import_module("cryptography.hazmat.backends.openssl.backend")
 
 
@@ -196,7 +206,8 @@ async def _serve(
         stop(error)
 
     stop_on_signals(loop, log, stop)
-    # Invalid flags are rejected before the data directory is created.
+    # Check the tracing, TLS and token flags before `Member.open`, so that an invalid flag does not
+    # leave a new data directory behind.
     tracing = create_tracer(config, log)
     tls = setup_tls(config, log)
     token_factory = parse_auth_token_flag(config.auth_token, config.auth_token_ttl)
@@ -206,7 +217,9 @@ async def _serve(
     with ExitStack() as opened:
         extensions = [opened.enter_context(closing(each(config, log))) for each in extension_types]
         startup_listeners = opened.enter_context(closing(StartupListeners(config, tls, log)))
-        with suppress(OSError, ValueError):  # opening the member reports it
+        # Warming the page cache is optional. If the database cannot be located, `Member.open` runs
+        # into the same problem and deals with it.
+        with suppress(OSError, ValueError):
             database = current_database(Path(config.data_dir) / "member")
             _start_warm_up(database, opened, log)
         hooks = StartupHooks(partial(listen_for_peers, config, tls), startup_listeners.on_wait)
@@ -223,7 +236,8 @@ async def _serve(
                 extensions=extensions,
             )
         )
-        stopped.add_done_callback(lambda _: opening.cancel())  # it may wait for other members
+        # A signal must cancel `Member.open`, which can wait indefinitely for other members.
+        stopped.add_done_callback(lambda _: opening.cancel())
         try:
             await asyncio.wait((opening,), timeout=_SLOW_STARTUP_S)
             if not opening.done():
@@ -275,7 +289,9 @@ def _start_warm_up(database: Path, opened: ExitStack, log: Logger) -> None:
         opened.callback(worker.close)
         failure = asyncio.wrap_future(worker.failure)
         failure.add_done_callback(on_exit)
-        opened.callback(failure.cancel)  # being terminated is no failure
+        # Callbacks run in reverse order, so this one runs before `worker.close`. It keeps the
+        # termination of the worker from being logged as a failure.
+        opened.callback(failure.cancel)
 
 
 async def _serve_clients(
@@ -300,26 +316,34 @@ async def _serve_clients(
             return
         if ready.done():
             with suppress(DivergedError):
-                ready.result()  # raises before the listeners open if the corruption check failed
+                # If the initial corruption check failed, raise its error here, before the client
+                # listeners open.
+                ready.result()
         await listeners.listen_for_clients(startup_listeners.sockets)
         startup_listeners.close()
         await asyncio.wait((ready, stopped), return_when=asyncio.FIRST_COMPLETED)
         if stopped.done():
             return
-        with suppress(DivergedError):  # its clients get the reason
+        # A diverged member does not exit. Its listeners stay open, so that clients get an error
+        # that explains why it does not serve.
+        with suppress(DivergedError):
             ready.result()
-        if member.storage.membership.awaits_promotion:  # until then it rejects most calls
+        # A learner rejects most calls, so it reports readiness only after its promotion.
+        if member.storage.membership.awaits_promotion:
             ready = asyncio.create_task(wait_for_own_promotion(member.storage.membership))
             await asyncio.wait((ready, stopped), return_when=asyncio.FIRST_COMPLETED)
             if stopped.done():
                 return
-        if member.storage.role.is_standby:  # its listeners are open, to report the progress
+        # A standby reports readiness only once it has a copy of its source's data. Its listeners
+        # are already open, so that it can report the progress of the copy.
+        if member.storage.role.is_standby:
             ready = asyncio.create_task(member.wait_for_first_copy())
             await asyncio.wait((ready, stopped), return_when=asyncio.FIRST_COMPLETED)
             if stopped.done():
                 return
         if member.consensus.replica.divergence is None:
-            # Testcontainers waits for the first of etcd's two lines, most scripts for the second.
+            # Both log lines keep etcd's wording. Testcontainers waits for the first, and most
+            # scripts wait for the second.
             log.info("grpc service status changed", service="", status="SERVING")
             log.info("ready to serve client requests")
             on_ready()
@@ -327,7 +351,9 @@ async def _serve_clients(
     finally:
         blocked.cancel()
         if not ready.cancel():
-            ready.exception()  # retrieved, so that asyncio does not log it
+            # The task has already finished. Retrieve its exception, or asyncio would log that it
+            # was never retrieved.
+            ready.exception()
 
 
 def _tune_process() -> None:
@@ -363,8 +389,9 @@ def _log_start(config: Config, log: Logger) -> None:
 
 
 def _tune_garbage_collector() -> None:
-    """Freezes the objects that live as long as the process, and leaves the collection of other old
-    ones to `CycleCollector`.
+    """Freezes the objects created during startup, and turns off automatic full collections.
+
+    `CycleCollector` decides when to collect the older generations instead.
     """
     gc.collect()
     gc.freeze()
@@ -383,13 +410,14 @@ def _tune_malloc() -> None:
     """Makes glibc reuse the memory of a large response for the next one. Zeroing fresh pages would
     take a tenth of the event loop's time.
     """
-    with suppress(AttributeError, OSError):  # other C libraries have no mallopt
+    # `mallopt` is specific to glibc. With another C library, the defaults stay.
+    with suppress(AttributeError, OSError):
         mallopt = ctypes.CDLL(None).mallopt
         mallopt(_M_TRIM_THRESHOLD, _MALLOC_THRESHOLD_BYTES)
         mallopt(_M_MMAP_THRESHOLD, _MALLOC_THRESHOLD_BYTES)
 
 
-# malloc.h
+# The numbers of these two `mallopt` parameters, from glibc's malloc.h.
 _M_TRIM_THRESHOLD = -1
 _M_MMAP_THRESHOLD = -3
 _MALLOC_THRESHOLD_BYTES = 32 << 20

@@ -212,8 +212,8 @@ class Services:
             dispatcher,
             self._config.election_timeout,
         )
-        # Safety: the client listeners open before `wait_until_ready` returns if an operator is
-        # needed.
+        # Safety: with a root password, reject calls until auth is enabled. If the member needs an
+        # operator, its client listeners open before `wait_until_ready` has enabled auth.
         self._admission.require_auth(required=bool(self._config.root_password))
 
     def _core_rpcs(self, storage: Storage, consensus: Consensus) -> list[Rpc]:

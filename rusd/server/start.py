@@ -38,12 +38,14 @@ def _validate_and_run(
     if not config.uses_discovery and not _has_data(config):
         check_bootstrap(config, may_resolve_later=True)
     if config.uses_tls:
-        from rusd.tls.config import validate_tls_flags  # slow to import
+        # Imported here because the TLS modules are slow to load, and only TLS flags need them.
+        from rusd.tls.config import validate_tls_flags
 
         validate_tls_flags(config)
-    # Imported objects are never freed, and scanning them took a tenth of the startup time.
+    # Pause the garbage collector during the imports below. Imported objects are never freed, and
+    # scanning them took a tenth of the startup time.
     gc.disable()
-    # Imported after validation, so that invalid flags fail fast.
+    # The server's modules are imported only after validation, so that invalid flags fail fast.
     from rusd.auth.token_provider import parse_auth_token_flag
 
     parse_auth_token_flag(config.auth_token, config.auth_token_ttl)
@@ -59,7 +61,10 @@ def _validate_and_run(
 
 
 def _print_first_steps(config: Config) -> None:
-    """Prints the endpoint, the console's URL and a command to try, if the log is for people."""
+    """Prints the endpoint, the console's URL and a command to try, unless the log format is JSON.
+
+    It also prints nothing if the first client URL uses TLS.
+    """
     url = config.listen_client_urls[0]
     if config.log_format == "json" or url.is_secure:
         return
@@ -74,9 +79,10 @@ def _print_first_steps(config: Config) -> None:
     ]
     if "console" in config.extensions and config.enable_grpc_gateway and not url.is_unix:
         lines.append(f"In a browser: http://{address}/console")
-    # A redirected stderr gets only log records.
+    # If stderr is redirected, it must contain only log records, so the hints go to stdout.
     stream = sys.stderr if os.isatty(2) else sys.stdout
-    with suppress(OSError):  # a closed pipe or a full disk must not stop the member
+    # The hints are optional: a closed pipe or a full disk must not stop the member.
+    with suppress(OSError):
         print(*lines, "", sep="\n", file=stream, flush=True)
 
 

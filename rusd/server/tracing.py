@@ -78,7 +78,8 @@ class GrpcTracer:
 
     def stop(self) -> None:
         """Exports the remaining spans. Blocks for up to `_SHUTDOWN_TIMEOUT_S`."""
-        # On a thread, because the exporter may repeat its attempts for longer than that.
+        # Shut down on a daemon thread, because the exporter may keep retrying an unreachable
+        # collector for longer than `_SHUTDOWN_TIMEOUT_S`.
         thread = threading.Thread(target=self._provider.shutdown, daemon=True)
         thread.start()
         thread.join(_SHUTDOWN_TIMEOUT_S)
@@ -101,7 +102,9 @@ class GrpcTracer:
         """
         if not self._samples_root_spans:
             last: RequestHeaders | None = None
-            for _, _, head, _ in calls:  # a client's calls mostly share one set of headers
+            # Only calls with a traceparent header can be sampled, so skip a batch that has none.
+            # Consecutive calls mostly share one headers object, which is checked only once.
+            for _, _, head, _ in calls:
                 if head is not last:
                     last = head
                     if _TRACEPARENT_HEADER in head.metadata:
@@ -135,7 +138,8 @@ class GrpcTracer:
             return None
         name = path[1:].decode()
         attributes: dict[str, str | int] = {"rpc.system.name": "grpc", "rpc.method": name}
-        local = getattr(connection, "local", None)  # calls of the gateway have none
+        # A call through the JSON gateway has no socket of its own, and so no local address.
+        local = getattr(connection, "local", None)
         if local is not None:
             attributes["server.address"], attributes["server.port"] = local
         span = self._tracer.start_span(
@@ -215,6 +219,7 @@ class _TracedStreamHandler:
         self.writable = handler.writable
 
     def closed(self) -> None:
-        code = getattr(self._stream, "code", Code.CANCELLED)  # calls of the gateway have none
+        # A stream of the JSON gateway has no `code` attribute, and counts as cancelled.
+        code = getattr(self._stream, "code", Code.CANCELLED)
         _end_span(self._span, code)
         self._handler.closed()

@@ -178,13 +178,15 @@ def free_space_family(directories: Mapping[str, str]) -> MetricFamily:
         "rusd_disk_free_bytes",
         "Free bytes on the file system of the data or WAL directory.",
         read,
-        ("folder",),  # dashboards and alerts select on this label
+        # The label keeps the name "folder", because dashboards and alerts select on it.
+        ("folder",),
     )
 
 
 def _column_family_reader(engine: Engine, key: str) -> Callable[[], MetricReading]:
     def read() -> MetricReading:
-        by_name = engine.tables.by_name()  # each time: a snapshot replaces the database
+        # Look the tables up at each scrape, because installing a snapshot replaces the database.
+        by_name = engine.tables.by_name()
         return {(name,): table.property_int_value(key) or 0 for name, table in by_name.items()}
 
     return read

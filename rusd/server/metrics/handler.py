@@ -114,12 +114,17 @@ def render_metrics(readings: _Readings, thread_families: Sequence[MetricFamily] 
     lines: list[str] = []
     for family, reading in (*readings, *((each, each.read()) for each in thread_families)):
         _append_family(lines, family, reading)
-    # The library ends whole numbers in `.0`. Go and so etcd do not, and shell scripts compare them.
+    # prometheus-client, which formats the process metrics, ends whole numbers in `.0`. etcd does
+    # not, and shell scripts compare the values as text, so the suffix is removed.
     return "".join(lines).encode() + generate_latest().replace(b".0\n", b"\n")
 
 
 def _append_family(lines: list[str], family: MetricFamily, reading: MetricReading) -> None:
-    """prometheus-client would take five times etcd's time, and rename some of etcd's counters."""
+    """Appends one metric to `lines` in the Prometheus text format.
+
+    prometheus-client's formatter is not used: a scrape would take five times as long as etcd's, and
+    some of etcd's counters would be renamed.
+    """
     name = family.name
     help_text = family.help.replace("\\", "\\\\").replace("\n", "\\n")
     lines.append(f"# HELP {name} {help_text}\n# TYPE {name} {family.kind.value}\n")

@@ -6,7 +6,8 @@ from rusd.server.metrics.family import MetricFamily, counter, gauge
 from rusd.wire.fd_budget import FdBudget
 
 if TYPE_CHECKING:
-    from rusd.tls.expiry import CertExpiryMonitor  # which a member without TLS does not load
+    # Imported only for type checking, so that a member without TLS does not load the module.
+    from rusd.tls.expiry import CertExpiryMonitor
 
 
 def listener_families(

@@ -42,7 +42,8 @@ def _fd_limit() -> float:
 
 def _open_fd_count() -> MetricReading:
     try:
-        return len(os.listdir(_PROC_SELF / "fd")) - 1  # without the one that listdir itself opens
+        # Subtract the descriptor that `listdir` itself opens to read the directory.
+        return len(os.listdir(_PROC_SELF / "fd")) - 1
     except FileNotFoundError:
         return {}
 
