@@ -105,9 +105,8 @@ def _parse_log_rotation(text: str) -> RotationConfig:
         raise ValueError(f"improperly formatted log rotation config: {error}") from None
     if not isinstance(document, dict):
         raise ValueError("improperly formatted log rotation config: not a JSON object")
-    document = {
-        name.lower(): value for name, value in document.items()
-    }  # Go ignores the case of keys
+    # etcd parses this flag with Go's JSON decoder, which ignores the case of keys.
+    document = {name.lower(): value for name, value in document.items()}
     values: dict[str, Any] = {}
     for field in fields(RotationConfig):
         value = values[field.name] = document.get(field.name, field.default)

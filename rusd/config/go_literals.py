@@ -89,7 +89,8 @@ def parse_int(text: str, base: int = 0, bits: int = 64, signed: bool = True) -> 
     """
     function = "ParseInt" if signed else "ParseUint"
     try:
-        # Unlike Go, `int` accepts spaces, non-ASCII digits, and a prefix with an explicit base.
+        # Python's `int` accepts spaces, non-ASCII digits, and a prefix such as 0x together with an
+        # explicit base. Go rejects all of these, so check for them first.
         if not re.fullmatch(_INTEGER_PATTERN, text) or (base and re.search("[_xX]", text)):
             raise ValueError
         if not signed and text[0] in "+-":
@@ -142,7 +143,9 @@ def _escape_character(character: str) -> str:
     code = ord(character)
     if character in _ESCAPE_BY_CHARACTER:
         return f"\\{_ESCAPE_BY_CHARACTER[character]}"
-    if 0xDC80 <= code <= 0xDCFF:  # a byte that is not valid UTF-8
+    # The surrogateescape handler decodes a byte that is not valid UTF-8 to a code point in this
+    # range. Print the original byte, as Go does.
+    if 0xDC80 <= code <= 0xDCFF:
         return f"\\x{code - 0xDC00:02x}"
     if character == " " or (character.isprintable() and not character.isspace()):
         return character
@@ -160,7 +163,9 @@ def unquote(text: str) -> bytes:
             byte = int(hexadecimal, 16) if hexadecimal else int(octal, 8)
             return bytes([byte]).decode(errors="surrogateescape")
         if code_point:
-            return chr(min(int(code_point[1:], 16), sys.maxunicode + 1))  # or ValueError
+            # `min` makes `chr` raise ValueError for every code point that is too large. For the
+            # largest ones it could otherwise raise OverflowError.
+            return chr(min(int(code_point[1:], 16), sys.maxunicode + 1))
         if letter not in _CHARACTER_BY_ESCAPE:
             raise ValueError("invalid syntax")
         return _CHARACTER_BY_ESCAPE[letter]

@@ -25,7 +25,7 @@ flag, advertise flag, default port, flags that imply TLS).
 _WILDCARD_ADDRESSES: Final = ("0.0.0.0", "::")
 
 _CONNECT_TIMEOUT_S: Final = 2.0
-"""As for a peer connection."""
+"""The timeout for a connection that finds the local address. It equals that of a peer dial."""
 _UNROUTED_ADDRESS: Final = ("192.88.99.1", 9)
 """An address that is out of use (RFC 7526), so that only a default route leads to it."""
 
@@ -47,7 +47,8 @@ def add_join_defaults(values: dict[str, Any]) -> None:
         has_wildcard = any(each.host in _WILDCARD_ADDRESSES for each in configured)
         values.setdefault(advertise, local_urls if has_wildcard else configured)
         if listen == "listen-client-urls" and not ipaddress.ip_address(address).is_loopback:
-            # Health checks and etcdctl connect to 127.0.0.1 by default.
+            # Also listen on loopback, because health checks and etcdctl connect to 127.0.0.1 by
+            # default.
             local_urls += tuple(_make_url(url.scheme, "127.0.0.1", url.port) for url in configured)
         values.setdefault(listen, local_urls)
 
@@ -63,7 +64,9 @@ def advertise_default_host(values: dict[str, Any]) -> list[str]:
         if first.host == "0.0.0.0" and values.get(advertise, default) == default:
             try:
                 address = _source_address(socket.AF_INET, socket.SOCK_DGRAM, _UNROUTED_ADDRESS)
-            except OSError:  # no route; the errno depends on how it is blocked
+            except OSError:
+                # There is no default route, so keep the default URL. Any OSError counts, because
+                # the errno depends on how the route is blocked.
                 continue
             values[advertise] = (_make_url("http", address, first.port),)
             changed.append(advertise)
@@ -89,8 +92,9 @@ def _local_address(urls: Iterable[Url]) -> str:
     for url, lookup in [(url, look_up_host(url.host)) for url in urls]:
         found = lookup.result()
         reason = f"{url}: {found}"
-        # A firewall may drop one of several addresses, which only a real connection shows. A
-        # datagram socket sends nothing, and finds the route even if the member is down.
+        # If the host has several addresses, try TCP first: a firewall may drop one of them, which
+        # only a real connection shows. Then fall back to a UDP socket, which sends nothing and so
+        # finds the route even if the member is down.
         kinds = [socket.SOCK_STREAM] * (len(found.records) > 1) + [socket.SOCK_DGRAM]
         for kind, address in product(kinds, found.records):
             try:

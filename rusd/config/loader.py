@@ -35,7 +35,7 @@ _MIN_SECONDS: Final = {
     "raft-write-timeout": 5.0,
     "watch-progress-notify-interval": 0.1,
 }
-"""etcd's minimums, to which it raises lower values."""
+"""etcd's minimum for each of these flags. A lower value is raised to the minimum, as in etcd."""
 _DISCOVERY_FIELDS: Final = ("discovery_srv", "discovery_token", "discovery_endpoints")
 HELP_FLAGS: Final = frozenset(("help", "h", "help-all"))
 """The flags that print help instead of starting a member."""
@@ -85,7 +85,8 @@ def load(args: Sequence[str], environ: Mapping[str, str]) -> Config:
     fields.setdefault("data_dir", f"{own_name}.etcd")
     urls = fields.get("initial_advertise_peer_urls", DEFAULTS.initial_advertise_peer_urls)
     single_member = (InitialMember(own_name or DEFAULTS.name, urls),)
-    # etcd recognizes the default by its value, so it follows the name even if it is spelled out.
+    # etcd recognizes the default --initial-cluster by its value. So even if the user has spelled
+    # that value out, it is replaced below by one that uses this member's name.
     if own_name != DEFAULTS.name and fields.get("initial_cluster") == DEFAULTS.initial_cluster:
         del fields["initial_cluster"]
     fields.setdefault(
@@ -110,7 +111,7 @@ def load(args: Sequence[str], environ: Mapping[str, str]) -> Config:
 
 
 def _normalize_values(values: dict[str, Any]) -> None:
-    """Replaces the values that etcd does not take literally."""
+    """Replaces the values that etcd does not take literally, such as a 0 that means the default."""
     for name in (*_DEFAULT_IF_EMPTY, *_DEFAULT_IF_ZERO):
         if name in values and not values[name]:
             del values[name]
@@ -160,7 +161,8 @@ def _is_switch(name: str) -> bool:
 
 def _suggest_flag(name: str) -> str:
     """Returns a "did you mean" suffix with the flag most similar to `name`, or ""."""
-    from difflib import get_close_matches  # only needed for an error
+    # Imported here because only an unknown flag needs it.
+    from difflib import get_close_matches
 
     matches = get_close_matches(name, FLAGS, 1)
     return f"; did you mean --{matches[0]}?" if matches else ""
@@ -215,14 +217,18 @@ def _read_file(path: str) -> tuple[dict[str, object], list[str]]:
     notices += migrate_deprecated_flags(raw_values)
     values: dict[str, object] = {}
     for name, text in raw_values.items():
-        if text or name == "initial-cluster-token":  # an empty token gives other IDs
+        # An empty value selects the flag's default. The exception is the cluster token: an empty
+        # token yields other member and cluster IDs than the default token does.
+        if text or name == "initial-cluster-token":
             value_type = FLAGS[name].value_type
             try:
                 values[name] = value_type.parse(value_type.from_yaml(text))
             except ValueError as error:
                 reason = f'invalid "{text}" for {name}: {error}'
                 raise ConfigError(f"--config-file: {path}: {reason}") from None
-    if values.get("self-signed-cert-validity") == 0:  # an error only as a flag
+    # In the configuration file, a validity of 0 selects the default. Only as a flag or an
+    # environment variable is 0 kept, and then it is an error when a certificate is generated.
+    if values.get("self-signed-cert-validity") == 0:
         del values["self-signed-cert-validity"]
     has_discovery = values.keys() & {"discovery-srv", "discovery-endpoints"}
     if has_discovery and values.get("initial-cluster") == DEFAULTS.initial_cluster:
@@ -234,7 +240,8 @@ def _load_yaml(path: str) -> object:
     """Loads a YAML file, keeping every scalar except null as the string that was written. Raises
     ConfigError.
     """
-    import yaml  # only needed with --config-file
+    # Imported here because only --config-file needs PyYAML.
+    import yaml
 
     class Loader(yaml.SafeLoader):
         yaml_implicit_resolvers = {
@@ -296,8 +303,10 @@ def _flatten_entries(
     if not isinstance(content, dict):
         raise ConfigError(f"--config-file: {path}{section and f': {section}'} is not a mapping")
     for key, value in content.items():
-        name = str(key).lower()  # Go ignores the case of keys
-        if section and isinstance(value, dict):  # discovery-config has subsections
+        # etcd's Go parser ignores the case of keys in the configuration file.
+        name = str(key).lower()
+        # `discovery-config` has subsections. Their keys count as keys of the section itself.
+        if section and isinstance(value, dict):
             yield from _flatten_entries(path, value, section)
         elif section:
             yield f"{section}.{key}", _FILE_SECTIONS[section].get(name, ""), _to_flag_text(value)

@@ -7,7 +7,7 @@ from typing import Final
 from rusd.config.errors import ConfigError
 
 _MAX_PASSWORD_BYTES: Final = 72
-"""The limit of bcrypt."""
+"""The longest password that bcrypt can hash."""
 TRUE_VALUES: Final = ("yes", "true", "1")
 """What Bitnami's scripts take for true, in lower case."""
 

@@ -11,7 +11,8 @@ def lookup_srv_urls(service: str, name: str, domain: str, timeout_s: float) -> t
     `name` is the optional suffix of the service name. URLs with TLS come first, and each kind is in
     RFC 2782 order. Raises LookupError if both lookups fail.
     """
-    from dns.exception import DNSException  # only needed with --discovery-srv
+    # Imported here because only --discovery-srv needs these dnspython modules.
+    from dns.exception import DNSException
     from dns.rdtypes.IN.SRV import SRV
     from dns.resolver import resolve
 
@@ -29,7 +30,8 @@ def lookup_srv_urls(service: str, name: str, domain: str, timeout_s: float) -> t
         for record in response.rrset.processing_order():
             assert isinstance(record, SRV), record
             host = record.target.to_text(omit_final_dot=True)
-            if host != ".":  # RFC 2782: "." means that the domain does not have the service
+            # A target of "." means that the domain does not offer the service (RFC 2782).
+            if host != ".":
                 urls.append(f"{scheme}://{host}:{record.port}")
     if len(errors) == len(_SUFFIXES_AND_SCHEMES):
         raise LookupError(" and ".join(errors))

@@ -68,7 +68,8 @@ def parse_url(text: str) -> Url:
     match = re.fullmatch(r"(\[[^\[\]]*\]|[^:\[\]@]*):([0-9]+)", parts.netloc)
     if not match or parts.query or parts.fragment:
         raise ValueError(f'URL address does not have the form "host:port": {text}')
-    host = match[1].strip("[]").replace("%25", "%", 1)  # before an IPv6 zone (RFC 6874)
+    # In a URL, the "%" before an IPv6 zone is written as "%25" (RFC 6874).
+    host = match[1].strip("[]").replace("%25", "%", 1)
     port = int(match[2])
     if port > 65535:
         raise ValueError(f"address {port}: invalid port: {text}")
@@ -109,7 +110,7 @@ def find_same_urls(urls: Sequence[str], candidates: Sequence[Sequence[str]]) -> 
     only if no candidate matches.
     """
     failure = ""
-    # An equal text comes first, because it needs no lookup.
+    # Try a candidate with textually identical URLs first, because it matches without a DNS lookup.
     for index, each in sorted(enumerate(candidates), key=lambda x: sorted(x[1]) != sorted(urls)):
         try:
             if same_urls(urls, each):
@@ -165,7 +166,7 @@ def _resolve_url(url: Url, *, strict: bool = False) -> str:
         result = look_up_host(address).result()
         if strict and not result.is_conclusive:
             raise LookupFailedError(f"cannot compare peer URLs: {result}")
-        # A name that does not resolve equals only itself.
+        # A host name that does not resolve is compared as text, so it equals only the same name.
         found = result.records or (address,)
         address = min((str(parse_ip_address(each) or each) for each in found), key=_ipv4_first)
     if ":" in address:
@@ -174,5 +175,9 @@ def _resolve_url(url: Url, *, strict: bool = False) -> str:
 
 
 def _ipv4_first(address: str) -> tuple[bool, str]:
-    """The address itself breaks ties, because name servers rotate their records."""
+    """Returns a sort key that puts IPv4 addresses first.
+
+    The address itself breaks ties. Name servers rotate their records, so choosing by record order
+    would give another address from one lookup to the next.
+    """
     return ":" in address, address

@@ -19,7 +19,10 @@ _LOG_STREAMS: Final = frozenset(("default", "stderr", "stdout", "systemd/journal
 _MAX_SAMPLING_RATE: Final = 1_000_000
 
 _MIN_MEMORY_LIMIT_BYTES: Final = 64 << 20
-"""About what an idle member uses. A lower value was meant in another unit."""
+"""The lowest valid --memory-limit, which is about what an idle member uses.
+
+A lower value was most likely meant in another unit than bytes.
+"""
 
 
 def validate_config(config: Config) -> None:
@@ -67,7 +70,8 @@ def _check_audit_log(config: Config) -> None:
         raise ConfigError("--audit-log-prefixes requires --audit-log")
     if config.audit_log in ("", "systemd/journal"):
         return
-    # Two writers would mix their lines, and rotate each other's file.
+    # The audit log must not share an output with the server log. Their two writers would mix their
+    # lines, and rotate each other's file.
     audit_log, *outputs = (
         os.path.abspath("stderr" if name == "default" else name.removeprefix("/dev/"))
         for name in (config.audit_log, *config.log_outputs)
@@ -112,7 +116,8 @@ def _check_urls(flag: ServerFlag, urls: Iterable[Url]) -> None:
     for url in urls:
         if flag.name.startswith("listen-") and url.host != "localhost" and not url.is_unix:
             try:
-                # An IPv6 zone is rejected, as in etcd.
+                # etcd rejects an IPv6 zone ("%eth0") here, but `ip_address` accepts one. Replacing
+                # the "%" makes the parse fail.
                 ipaddress.ip_address(url.host.replace("%", " "))
             except ValueError:
                 message = f"--{flag.name}: expected IP in URL for binding ({url})"
@@ -212,7 +217,8 @@ def check_bootstrap(config: Config, *, may_resolve_later: bool = False) -> None:
             f"--initial-cluster: initial cluster {_format_members(members)} has duplicate url"
         )
     if config.initial_cluster_state == "new":
-        # A member that joins an existing cluster gets its identity from the cluster instead.
+        # Only a new cluster needs this check of the advertised URLs. A member that joins an
+        # existing cluster gets its identity from the cluster, not from --initial-cluster.
         advertised = config.initial_advertise_peer_urls
         hosts = [url.host for url in {*own_urls} ^ {*advertised} if not url.is_unix]
         if not (may_resolve_later and any(look_up_host(each).result().error for each in hosts)):
