@@ -33,7 +33,7 @@ _NO_NAMESPACE_CODEC: Final = Codec(b"")
 
 class _AdminApi:
     def __init__(self, transport: Callable[[], Transport]) -> None:
-        """`transport` returns that of the current process."""
+        """`transport` is a function that returns the current process's transport."""
         self._get_transport = transport
 
     @property

@@ -51,8 +51,10 @@ async def _await_grpc(operation: Awaitable[T], is_closed: Callable[[], bool]) ->
 
 
 async def _run_task(work: Awaitable[None]) -> None:
-    """Gives a task an outermost frame without `self`. When old versions of grpcio close a channel,
-    they evaluate the truth of every task's `self`, which raises for a closed cache.
+    """Awaits `work`, so that the task's outermost frame has no local variable named `self`.
+
+    When old versions of grpcio close a channel, they evaluate the truth of `self` in every task's
+    outermost frame. For a closed cache, that would raise.
     """
     await work
 
@@ -164,7 +166,8 @@ class _AsyncioCondition:
         self._event = asyncio.Event()
 
     def notify(self) -> None:
-        self._event.set()  # wakes up all present waiters
+        # `set` wakes every task that is waiting now, even though the event is cleared at once.
+        self._event.set()
         self._event.clear()
 
     async def wait_for(self, predicate: Callable[[], object], timeout: float | None) -> bool:
@@ -200,12 +203,15 @@ class AsyncioRuntime:
     ) -> None:
         def finish(task: asyncio.Task[None]) -> None:
             self._tasks.discard(task)
-            work.close()  # in case it was cancelled before its start
+            # If the task was cancelled before it started, `work` was never awaited. Closing the
+            # coroutine prevents Python's warning about that.
+            work.close()
             cause = asyncio.CancelledError() if task.cancelled() else task.exception()
             if cause is not None and on_abort is not None:
                 on_abort(TaskAbortedError.from_cause(name, cause))
             if isinstance(cause, Exception):
-                raise cause  # the event loop logs it
+                # Raising from this callback makes the event loop log the task's exception.
+                raise cause
 
         task = asyncio.create_task(_run_task(work), name=f"rusd.client {name}")
         task.add_done_callback(finish)

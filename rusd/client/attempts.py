@@ -41,8 +41,9 @@ unknown outcome.
 """
 _MAX_LOGINS_PER_CALL: Final = 3
 _HEDGE_SPACING: Final = 3
-"""A hedge delays the next by this multiple of the oldest attempt's age. That limits their number,
-and the bandwidth that they take from a large response.
+"""After an attempt, the next hedge waits for this multiple of the oldest open attempt's age.
+
+That limits the number of hedges, and the bandwidth that they take from a large response.
 """
 
 
@@ -102,7 +103,9 @@ class FirstResponse:
             self._outcome = status
         self.is_done = True
         self._on_done()
-        if is_last:  # servers would count a cancellation as a failed request
+        # Half-close the stream and let the server end it. Servers would count a cancelled stream as
+        # a failed request.
+        if is_last:
             self.stream.send(None)
             with suppress(StatusError):
                 await self.stream.receive()
@@ -220,7 +223,8 @@ class AttemptRace(Generic[Call]):
         attempts = self._attempts
         pool = self._pool
         method = self._method
-        # Safety: a second attempt could apply the write twice.
+        # Safety: a write is never hedged. While one attempt is open, a second could apply the write
+        # twice.
         if attempts and self._is_write:
             return inf
         if any(each.connection is pool.current for each in attempts):
@@ -228,9 +232,12 @@ class AttemptRace(Generic[Call]):
         if monotonic() < self._next_attempt_at:
             return self._next_attempt_at
         token = ""
-        if method.path != AUTHENTICATE.path:  # some etcd releases reject it with an expired token
+        # Authenticate is sent without a token. Some etcd releases reject the login if it carries an
+        # expired one.
+        if method.path != AUTHENTICATE.path:
             token = await self._transport.token(self._deadline, retry=self._retry)
-        # Safety: a write that is sent to a frozen member has an unknown outcome.
+        # Safety: a write that is sent to a frozen member has an unknown outcome. So a write uses
+        # only a connection that has responded recently, and otherwise waits for a probe.
         max_silence = _MAX_SILENCE_BEFORE_WRITE_S if self._is_write else inf
         if (connection := pool.acquire(self._next_attempt_at - max_silence)) is None:
             return inf if self._retry or attempts else self._check_first_dial()
@@ -245,7 +252,9 @@ class AttemptRace(Generic[Call]):
         options = self._transport.options
         attempts.append(Attempt(call, connection, token, now))
         self._next_attempt_at = now + _HEDGE_SPACING * (now - attempts[0].sent_at)
-        if method.requires_leader:  # the others, such as a hash of the database, can take long
+        # Only calls that require a leader get a time at which they are overdue and the member
+        # counts as slow. Others, such as a hash of the database, can take long on a healthy member.
+        if method.requires_leader:
             self._overdue_at = (
                 self._next_attempt_at + options.keepalive_time + options.keepalive_timeout
             )
@@ -284,7 +293,8 @@ class AttemptRace(Generic[Call]):
             self._pool.fail_over(attempt.connection, status)
         elif status.details != errors.OVERLOADED or is_write:
             raise final_error(status, is_write=is_write) from None
-        # Safety: a retry could apply the write twice.
+        # Safety: unless the error proves that the write was not applied, a retry could apply it
+        # twice.
         if is_write and not _was_not_applied(status, method.requires_leader):
             raise final_error(status, is_write=True) from None
         if not self._retry:

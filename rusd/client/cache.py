@@ -76,7 +76,7 @@ class RangeFollower:
         the last full read that found a difference.
         """
         self.lost_revisions = range(0)
-        """The revisions that the copy went back by in the last rollback."""
+        """The revisions that were lost in the last rollback: the copy had them, the cluster not."""
         self._is_stopped = False
         self._subscription: Subscription | None = None
 
@@ -153,7 +153,9 @@ class RangeFollower:
                 limit=len(expected) + 1,
                 timeout=timeout,
             )
-        except RejectedError:  # that revision is compacted, or in the future
+        except RejectedError:
+            # The local copy's revision is compacted or in the future, so the copy cannot be
+            # confirmed.
             return False
         return (stored.count, stored.items) == (local.count, expected)
 
@@ -183,7 +185,9 @@ class RangeFollower:
                     raise
             failures += 1
             await transport.back_off(failures)
-        self.stop()  # for a watch that was starting during the first `stop`
+        # If `stop` was called during `load`, it could not cancel the watch that `load` started
+        # afterwards. Calling it again cancels that watch.
+        self.stop()
         return False
 
     def _apply(self, response: rpc.WatchResponse) -> None:
@@ -191,7 +195,8 @@ class RangeFollower:
         revision = events[-1].revision if events else response.header.revision
         with self._write_lock:
             items, _, size, known = self._state
-            # `advance_if_unchanged` may have passed the events of a key that came and went.
+            # Skip events that the copy already reflects. `advance_if_unchanged` may have moved the
+            # revision past the events of a key that was created and deleted again.
             changes = {
                 each.key: each.item if each.type is EventType.PUT else None
                 for each in events
@@ -386,14 +391,16 @@ class AsyncCache(CacheReader, AsyncResource):
             self._store._watches.request_progress()
         backoff = Backoff(_PROGRESS_TIMEOUT_S, _MAX_PROGRESS_INTERVAL_S)
         while not await self._wait(
-            # Safety: after a rollback, the same revision may stand for other data.
+            # Safety: after a rollback, the same revision may stand for other data. So the revision
+            # counts only while no rollback is suspected.
             lambda: follower.is_verified and follower.revision >= revision,
             min(next(backoff), deadline - monotonic()),
         ):
             if monotonic() >= deadline:
                 return False
-            # Servers drop a progress request while any watcher of the stream starts in the future,
-            # as that of a lock does in a quiet store.
+            # The progress response may never come. Servers drop a progress request while any
+            # watcher on the stream starts at a future revision, as a lock's watcher does in a quiet
+            # cluster. So also confirm the revision with a read, one at a time.
             if self._is_reading.acquire(blocking=False):
                 runtime = follower.transport.runtime
                 runtime.spawn(self._read_progress(), "cache progress", self._finish_reading)

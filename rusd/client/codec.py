@@ -45,7 +45,9 @@ def lease_id(lease: int | Lease) -> int:
     """Returns the ID of a lease. Raises TypeError for anything but a `Lease` or an integer."""
     if isinstance(lease, Lease):
         return lease.id
-    if not isinstance(lease, int):  # protobuf would turn None into a key that never expires
+    # Reject None in particular: protobuf would treat it as "no lease", and the key would never
+    # expire.
+    if not isinstance(lease, int):
         raise TypeError(f"lease must be a Lease or its integer ID, not {type(lease).__name__}")
     return lease
 
@@ -76,7 +78,8 @@ class Codec:
         start = self.namespace + to_bytes(key)
         if end is None:
             return start or b"\0", prefix_end(start)
-        # Safety: an open range must not reach beyond the namespace.
+        # Safety: a range without an upper bound must stop at the end of the namespace, or it would
+        # include other namespaces' keys.
         if to_bytes(end) == OPEN_RANGE_END:
             return start or b"\0", prefix_end(self.namespace)
         return start or b"\0", self.key(end)
@@ -97,7 +100,9 @@ class Codec:
             min_create_revision=get.min_create_revision,
             max_create_revision=get.max_create_revision,
         )
-        if get.reverse or get.sort != "key":  # etcd reads the whole range for any explicit order
+        # Leave the sort order unset for the default, ascending by key. etcd reads the whole range
+        # for any explicit order, even with a limit.
+        if get.reverse or get.sort != "key":
             order = "DESCEND" if get.reverse else "ASCEND"
             request.MergeFrom(rpc.RangeRequest(sort_target=get.sort.upper(), sort_order=order))
         return request
@@ -146,7 +151,8 @@ class Codec:
             operand = to_bytes(operand)
         elif compare.target == "lease":
             operand = lease_id(operand)
-        elif not isinstance(operand, int):  # protobuf would turn None into a comparison with 0
+        elif not isinstance(operand, int):
+            # Reject None in particular: protobuf would turn it into a comparison with 0.
             raise TypeError(f"{compare.target} must be compared with an integer")
         return rpc.Compare(
             key=key,
@@ -212,7 +218,9 @@ class Codec:
         for operation, each in zip(branch, response.responses, strict=True):
             match operation:
                 case Get():
-                    # Its own header tells whether it read before or after the transaction's writes.
+                    # The header of the nested range response tells whether the read ran before or
+                    # after the transaction's writes, so it takes precedence over the outer
+                    # revision.
                     read_at = operation.revision or each.response_range.header.revision or revision
                     results.append(self.range_result(each.response_range, read_at))
                 case Put():

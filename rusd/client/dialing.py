@@ -15,9 +15,12 @@ from rusd.client.runtime import ChannelOptions
 
 _MAX_PORT: Final = 65535
 _SERVER_KEY_TYPES: Final = ("RSA", "ECDSA P-256", "ECDSA P-384")
-"""The signature algorithms that grpcio offers to a server. It has no setting for them."""
+"""The key types that grpcio supports in a server's certificate.
+
+They follow from the signature algorithms that grpcio offers, for which it has no setting.
+"""
 _LOCAL_KEY_TYPES: Final = (*_SERVER_KEY_TYPES, "ECDSA P-521", "Ed25519")
-"""What grpcio accepts in a client's certificate, or in that of a CA."""
+"""The key types that grpcio accepts in a client's certificate, or in that of a CA."""
 _KEY_TYPE_ERROR: Final = (
     "{} has a key of type {}, which grpcio cannot use: issue it with an RSA, P-256 or P-384 key"
 )
@@ -50,7 +53,8 @@ def resolve(endpoint: str, options: Options) -> list[str]:
     host, number = split_target(target)
     hosts: Sequence[str] = (host,)
     if host.endswith("."):
-        from rusd.runtime.resolver import find_in_hosts_file  # it imports asyncio
+        # Imported here because the resolver module loads asyncio, which is slow to import.
+        from rusd.runtime.resolver import find_in_hosts_file
 
         hosts = find_in_hosts_file(host) or hosts
     found = chain(*(socket.getaddrinfo(each, number, type=socket.SOCK_STREAM) for each in hosts))
@@ -73,21 +77,27 @@ def channel_arguments(endpoint: str, options: Options, *addresses: str) -> Chann
         ("grpc.max_receive_message_length", options.max_response_bytes or -1),
         ("grpc.max_send_message_length", -1),
         ("grpc.enable_http_proxy", 0),
-        # Otherwise a new channel inherits the reconnect backoff of others to the same member.
+        # Without its own subchannel pool, a new channel would inherit the reconnect backoff of
+        # other channels to the same member.
         ("grpc.use_local_subchannel_pool", 1),
-        # A retry policy from a DNS record could make gRPC send a write twice.
+        # Ignore gRPC service configs in DNS records. A retry policy in one could make gRPC send a
+        # write twice.
         ("grpc.service_config_disable_resolution", 1),
     ]
     authority = target
     target, *others = addresses = addresses or (target,)
-    if others:  # gRPC takes a list of one family, and staggers its attempts
+    # gRPC staggers its connection attempts over a list of addresses, but the list must be of one
+    # family. So IPv4 addresses are written as IPv4-mapped IPv6 addresses.
+    if others:
         mapped = (re.sub(r"^([\d.]+):", r"[::ffff:\1]:", each) for each in addresses)
         target = f"ipv6:{quote(','.join(mapped), safe='[]:,')}"
     is_verified = secure and not options.insecure_skip_tls_verify
     if is_verified and (wildcard := _short_wildcard(addresses, authority, options)):
         settings.append(("grpc.ssl_target_name_override", wildcard))
     elif target != authority and (is_verified or not secure):
-        settings.append(("grpc.default_authority", authority))  # also the name that TLS verifies
+        # The target is now an IP address, so pass the endpoint's own name as the authority. TLS
+        # verifies the server's certificate against that name.
+        settings.append(("grpc.default_authority", authority))
     if not secure:
         return ChannelArguments(target, None, settings)
     ca_bundle, key, certificate = (
@@ -110,10 +120,12 @@ def diagnose_key_types(endpoint: str, options: Options, *addresses: str) -> str:
     target, secure = options.address(endpoint)
     if not secure:
         return ""
-    with suppress(OSError, ValueError):  # the caller reports its own failure instead
+    # The diagnosis is optional. If it fails, the caller reports the original handshake error.
+    with suppress(OSError, ValueError):
         for path in [each for each in (options.cert, options.cacert) if each]:
             found = _key_types(_read_pem(path))
-            # A client's own certificate comes first in its file, but any CA may be the issuer.
+            # In the client's certificate file only the first certificate, its own, matters. In the
+            # CA bundle any certificate may be the issuer, so one usable key is enough.
             if set(found[:1] if path == options.cert else found).isdisjoint(_LOCAL_KEY_TYPES):
                 return _KEY_TYPE_ERROR.format(f"the certificate {path}", found[0])
         certificate, _ = _fetch_server_certificate(addresses or (target,), target, options)
@@ -150,7 +162,9 @@ def _short_wildcard(addresses: Sequence[str], authority: str, options: Options) 
     So this unverified connection only chooses between two names that are both valid for the host.
     """
     if match := re.fullmatch(r"\w[\w-]*\.(\w[\w-]*)\.?:\d+", authority, re.ASCII):
-        with suppress(OSError, ValueError):  # the channel reports why it cannot connect
+        # If the certificate cannot be fetched, use no wildcard. The gRPC channel then reports why
+        # it cannot connect.
+        with suppress(OSError, ValueError):
             _, names = _fetch_server_certificate(addresses, authority, options)
             return next((name for name in names if name.lower() == f"*.{match[1].lower()}"), "")
     return ""
@@ -159,7 +173,8 @@ def _short_wildcard(addresses: Sequence[str], authority: str, options: Options) 
 def _read_pem(path: FilePath) -> bytes:
     with open(path, "rb") as file:
         content = file.read()
-    if not content.strip():  # gRPC would take an empty CA for none, and trust its default roots
+    # gRPC would treat an empty CA file as no CA file, and trust its default roots instead.
+    if not content.strip():
         raise OSError(f"{path} is empty")
     return content
 

@@ -98,7 +98,7 @@ class TaskAbortedError(ClientError):
 
     @property
     def is_cancellation(self) -> bool:
-        """Whether it was stopped from outside, so that starting it again can succeed at once."""
+        """Whether the task was cancelled rather than failed, so that a restart can succeed."""
         return self.code == "CANCELLED"
 
 
@@ -131,7 +131,7 @@ STALE_TOKEN_ERRORS: Final = (
     "etcdserver: revision of auth store is old",
     USER_EMPTY,
     "etcdserver: the login has ended, log in again",
-    # The Maintenance service of etcd 3.5 does not translate its errors.
+    # etcd 3.5's Maintenance service returns the same three errors with their internal texts.
     "auth: invalid auth token",
     "auth: revision in header is old",
     "auth: user name is empty",
@@ -171,7 +171,7 @@ _TRANSIENT_TEXTS: Final = (
     "context deadline exceeded",
     "raft proposal dropped",
     "raft: stopped",
-    # `etcd grpc-proxy` forwards these without their code.
+    # `etcd grpc-proxy` forwards the following errors without their gRPC status code.
     "rpc error: code = Unavailable",
     NO_LEADER,
     LEADER_CHANGED,

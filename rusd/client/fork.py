@@ -42,7 +42,7 @@ def unregister(channel: Any) -> None:
 
 
 def begin_blocking_call() -> bool:
-    """Makes forks wait until `end_blocking_call`. Returns False if one is already in progress."""
+    """Makes forks wait until `end_blocking_call`. Returns False if a fork has already begun."""
     _blocking.add((os.getpid(), threading.get_ident()))
     return os.getpid() not in dict(_forking)
 
@@ -82,7 +82,8 @@ def _before_fork() -> None:
     _changed.block_until(lambda: os.getpid() not in dict(_blocking), _PAUSE_TIMEOUT_S)
     for reference in _channels[os.getpid()].copy():
         if (channel := reference()) is not None:
-            with suppress(ValueError):  # it has just been closed
+            # grpcio raises ValueError if the channel was just closed. It then needs no pause.
+            with suppress(ValueError):
                 _pause(channel, deadline)
 
 

@@ -147,7 +147,8 @@ class AsyncLock:
 
     def _own_item(self) -> KeyValue:
         acquisition = self._require_acquisition()
-        acquisition.session._transport.check_process()  # a child must not pass the parent's fence
+        # Raise in a forked child, which must not fence its writes with its parent's lock.
+        acquisition.session._transport.check_process()
         return acquisition.item
 
     @property
@@ -253,7 +254,9 @@ class AsyncLock:
             else:
                 session = SessionShare(store, self._shared_session, self._prefix)
             if item := await self._contend(session, deadline):
-                if caller in self._released_early:  # it acquires again inside its block
+                # The caller released the lock inside its `with` block, and has now acquired it
+                # again. The end of that block must release this new acquisition.
+                if caller in self._released_early:
                     self._released_early.discard(caller)
                     is_block = True
                 self._acquisition = _Acquisition(session, item, caller, is_block)
@@ -269,7 +272,8 @@ class AsyncLock:
         share = session if isinstance(session, SessionShare) else None
         key = share.key if share else self._prefix + b"%x" % session.lease
         oldest = Get(self._prefix, prefix=True, sort="create", limit=self._permits)
-        # Retrying is harmless, because this only creates a key that does not exist.
+        # This transaction may be retried like a read, because it only creates the key if the key
+        # does not exist yet.
         put = Put(key, self._value, lease=session.lease)
         enqueue = Txn([Compare.missing(key)], [put, Get(key), oldest], [Get(key), oldest])
 
@@ -302,7 +306,9 @@ class AsyncLock:
             prefix=True,
             sort="create",
             reverse=True,
-            limit=1 if self._permits == 1 else 0,  # a semaphore counts them down as they leave
+            # A lock waits only for the key directly ahead of its own. A semaphore reads all keys
+            # ahead (0 means no limit), and counts them down as they are deleted.
+            limit=1 if self._permits == 1 else 0,
             max_create_revision=item.create_revision - 1,
         )
         is_holder = item in holders.items
@@ -312,7 +318,8 @@ class AsyncLock:
             if monotonic() >= deadline:
                 return None
             with suppress(UnavailableError):
-                # One revision must show both that the own key exists and which are ahead of it.
+                # Read the own key and its predecessors in one transaction. With two reads, the own
+                # key could expire in between, and the lock would seem to be acquired.
                 own, ahead = await self._run_txn_with_two_reads(
                     Txn(success=[Get(item.key), predecessors]),
                     session.ttl,
@@ -395,14 +402,17 @@ class AsyncLock:
 
     async def __aexit__(self, exc_type: object, *_: object) -> None:
         held = self._require_acquisition()
-        if self._released_early:  # another thread or task may have acquired it since
+        # If the caller already released the lock inside its block, release nothing here. `held` may
+        # be an acquisition that another thread or task has made since.
+        if self._released_early:
             caller = held.session._transport.runtime.caller()
             if caller in self._released_early:
                 self._released_early.discard(caller)
                 return
         error = None if held.is_released or self.is_valid else self._lost_error()
         await self._release(held)
-        # Safety: the caller must learn that the block ran without the lock.
+        # Safety: if the lock was lost, the caller must learn that part of the block ran without it.
+        # An exception from the block itself takes precedence.
         if error is not None and exc_type is None:
             raise error
 
@@ -448,7 +458,7 @@ class AsyncLeadership(AsyncLock):
         """
         self.check()
         put = Put(self.key, value, lease=self.lease)
-        # Safety: a deposed leader must not publish a value.
+        # Safety: the `is_owner` comparison keeps a deposed leader from publishing a value.
         if not await self._store.txn([self.is_owner], [put], timeout=timeout):
             self._require_acquisition().session._mark_lost("its key was deleted")
             raise self._lost_error()

@@ -130,7 +130,8 @@ class Compare:
         return cls(key, "create_revision", "==", 0)
 
     def __bool__(self) -> NoReturn:
-        # Otherwise `if lock.is_owner:` would always be true.
+        # Raise instead of being truthy. Otherwise `if lock.is_owner:` would always pass, even after
+        # the lock was lost.
         raise TypeError(
             "only the server can evaluate a comparison: pass it to txn(compare=[...]). For a local "
             "check of a lock, use is_valid"

@@ -71,19 +71,23 @@ class Options(NamedTuple):
     max_response_bytes: int = 0
 
     def __repr__(self) -> str:
-        return f"Options(endpoints={self.endpoints}, user={self.user!r}, ...)"  # no secrets
+        # The default repr of a NamedTuple would show the password and the token.
+        return f"Options(endpoints={self.endpoints}, user={self.user!r}, ...)"
 
     def address(self, endpoint: str) -> tuple[str, bool]:
         """Returns gRPC's target for an endpoint, and whether it uses TLS."""
         scheme, _, target = endpoint.rpartition("://")
-        if match := re.fullmatch("(unixs?):(?://)?(.*)", endpoint):  # a path, even `host:port`
+        # Everything after a Unix scheme is a socket path, even if it looks like `host:port`.
+        if match := re.fullmatch("(unixs?):(?://)?(.*)", endpoint):
             scheme = match[1]
             target = f"unix:{match[2]}"
         else:
             target = target.partition("/")[0]
             if ":" not in target.rpartition("]")[2]:
                 target = f"{target}:{_DEFAULT_PORT}"
-        if scheme not in ("", "unix"):  # as in etcd's client
+        # As in etcd's client, an explicit http, https or unixs scheme decides whether TLS is used.
+        # For other endpoints, the TLS options decide.
+        if scheme not in ("", "unix"):
             return target, scheme != "http"
         has_files = bool(self.cacert or self.cert or self.key)
         return target, has_files or self.insecure_skip_tls_verify or not self.insecure_transport

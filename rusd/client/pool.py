@@ -29,9 +29,14 @@ REQUIRE_LEADER: Final[Metadata] = (("hasleader", "true"),)
 NO_RESPONSE: Final = "the member does not respond"
 _BACKOFF: Final = Backoff(0.05, 0.5, SystemRandom())
 _MIN_CONNECT_TIMEOUT_S: Final = 20.0
-"""How long a new connection may take at least. The value is gRPC's (doc/connection-backoff.md)."""
+"""The minimum time that a new connection is given to respond before it counts as failed.
+
+The value is gRPC's (doc/connection-backoff.md).
+"""
 _MAX_CONCURRENT_DIALS: Final = 16
-_OTHER_FAMILY_DELAY_S: Final = 0.25  # RFC 8305, section 5
+# How soon to try an endpoint's other IP version. This is the "Connection Attempt Delay" that RFC
+# 8305, section 5, recommends.
+_OTHER_FAMILY_DELAY_S: Final = 0.25
 
 
 class MemberConnection:
@@ -84,7 +89,11 @@ class ConnectionPool:
         self.failures: dict[str, str] = {}
         """The reason for each endpoint's last failure, until any unary call succeeds."""
         self._lock = threading.RLock()
-        """Reentrant, because the garbage collector can close an abandoned stream at any time."""
+        """Guards the pool's state.
+
+        It is reentrant, because the garbage collector can close an abandoned stream, and so release
+        its connection, in a thread that already holds the lock.
+        """
         self._connections: set[MemberConnection] = set()
         self._users: set[Condition] = set()
         self._changed = runtime.condition()
@@ -202,7 +211,8 @@ class ConnectionPool:
 
     def _close_if_unused(self, connection: MemberConnection) -> None:
         with self._lock:
-            # Safety: closing it would leave the outcome of its writes unknown.
+            # Safety: closing a connection that has open calls would leave the outcome of its writes
+            # unknown.
             if connection.open_calls or connection is self.current:
                 return
             if connection not in self._connections:
@@ -217,7 +227,9 @@ class ConnectionPool:
         if current is None or current.is_slow or not current.has_leader:
             return -inf
         timeout = options.keepalive_timeout
-        if current.needs_probe:  # a write is waiting
+        # A write is waiting for this probe, so cap the time before other members are tried at the
+        # dial timeout.
+        if current.needs_probe:
             timeout = min(timeout, options.dial_timeout)
         return max(current.probed_at, current.checked_at) + current.round_trip_s + timeout
 
@@ -280,14 +292,21 @@ class ConnectionPool:
         self._notify()
 
     def _finish_check(self, connection: MemberConnection, _error: object = None) -> None:
-        """Allows the next probe. Waking the monitor would make it spin while none can start."""
+        """Marks the connection's probe as finished, which allows the next one.
+
+        This also runs when the probe's task could not start. It does not wake the monitor, which
+        would then retry in a busy loop.
+        """
         connection.probed_at = inf
         self.release(connection)
 
     async def _probe(
         self, connection: MemberConnection, is_needed: Callable[[], bool], timeout: float | None
     ) -> bool:
-        """Returns whether the member responded while that was needed. Raises StatusError."""
+        """Probes a member, and returns whether it responded while `is_needed()` was still true.
+
+        Raises StatusError.
+        """
         call = connection.channel.start(PROBE_METHOD, b"", REQUIRE_LEADER, self._changed.notify)
         has_leader = True
         try:
@@ -377,7 +396,8 @@ class ConnectionPool:
             previous = self.current
             if self.closed or not self._needs_replacement():
                 return
-            # A member without a leader still serves some calls, unlike one that does not respond.
+            # Switch to a member without a leader only if the current member does not respond at
+            # all. A member without a leader can still serve some calls, such as serializable reads.
             if previous is not None and not (connection.has_leader or previous.is_unresponsive):
                 return
             self.current = connection

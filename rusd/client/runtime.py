@@ -31,12 +31,17 @@ AbortHandler = Callable[[TaskAbortedError], object]
 
 CHANNEL_CLOSED: Final = "the client closed the connection"
 _GEVENT_POOL_SIZE: Final = 256
-"""Each busy channel occupies a thread of gevent's pool, whose default limit is 10."""
+"""The minimum size to which gevent's thread pool is raised.
+
+Each busy channel occupies one of its threads, and its default limit is 10.
+"""
 _MAX_BLOCKING_S: Final = 0.5
 """For how long a read may block in grpcio, where it can be neither cancelled nor hedged."""
 _BLOCKING_MARGIN: Final = 10
-"""A read blocks for at most its timeout divided by this, and only if the previous read was this
-many times faster. So a slow member is not sent its reads twice.
+"""The safety factor for blocking reads, which are sent again if they take too long.
+
+A read blocks for at most its timeout divided by this factor, and only if the previous read was this
+many times faster than that limit. So a slow member is not sent its reads twice.
 """
 
 
@@ -177,7 +182,8 @@ def run_isolated(
     try:
         return threads.call_isolated(lambda: run(work()), undo)
     except ClientError as error:
-        # It is no bug in the client, whose dozen frames would bury the application's.
+        # A ClientError is not a bug in the client. Drop the client's dozen frames from the
+        # traceback, where they would bury the application's own.
         error.__traceback__ = None
         raise
 
@@ -194,7 +200,9 @@ def iterate(source: AsyncGenerator[T, None], *, isolated: bool = True) -> Genera
     except StopAsyncIteration:
         return
     finally:
-        with suppress(RuntimeError):  # an interrupted step is still unwinding, which closes it
+        # `aclose` raises RuntimeError if a worker is still unwinding an interrupted step of the
+        # generator. That unwinding closes the generator anyway.
+        with suppress(RuntimeError):
             run_isolated(source.aclose)
 
 
@@ -277,7 +285,8 @@ class _ThreadStream:
     def cancel(self) -> None:
         if not is_detached(self._pid):
             self._call.cancel()
-            self._requests.put(None)  # lets gRPC's sending thread exit
+            # None ends the request iterator, which lets gRPC's sending thread exit.
+            self._requests.put(None)
 
 
 class _ThreadChannel:
@@ -321,7 +330,8 @@ class _ThreadChannel:
         on_done: Callable[[], None],
         timeout: float,
     ) -> PendingCall:
-        # grpcio starts a thread for a call that does not block, which doubles its CPU time.
+        # Try a short blocking call first if the member has been fast. For a non-blocking call
+        # grpcio starts a thread, which doubles the CPU time of the read.
         started_at = monotonic()
         limit_s = min(timeout / _BLOCKING_MARGIN, _MAX_BLOCKING_S)
         if self._last_read_s < limit_s / _BLOCKING_MARGIN and not self._is_cooperative:
@@ -344,11 +354,13 @@ class _ThreadChannel:
         try:
             if not fork.begin_blocking_call():
                 return None
-            # grpcio adds the timeout to `time.time()`, which a test may have frozen.
+            # grpcio computes its deadline from `time.time()`, which a test may have frozen. Add the
+            # difference from the real clock, so that the deadline is still `limit_s` from now.
             timeout = limit_s + wall_time() - time.time()
             return _FinishedCall(run(self.call(path, message, timeout, metadata)))
         except StatusError as status:
-            # A server or proxy reports the expired deadline with any of several codes.
+            # A server or proxy can report the expired deadline with any of several status codes. So
+            # any late failure counts as a timeout, after which the read is sent again.
             is_late = monotonic() - started_at > limit_s / 2
             return None if is_late or status.code == "DEADLINE_EXCEEDED" else _FinishedCall(status)
         finally:
@@ -438,7 +450,8 @@ class ThreadRuntime:
         try:
             if not threads.submit(main):
                 raise RuntimeError("the interpreter is shutting down")
-        except RuntimeError as cause:  # also if the process is at its limit of threads
+        except RuntimeError as cause:
+            # `Thread.start` also raises RuntimeError if the process is at its limit of threads.
             self._running.discard(work)
             work.close()
             abort(cause)

@@ -64,7 +64,9 @@ class AsyncRegistration(AsyncResource):
             await session.close()
             raise
         self._session = session
-        if self._is_closed:  # `close` may have seen the previous session
+        # If `close` ran during this registration, it did not see the new session. Close that
+        # session here, or the instance would stay registered.
+        if self._is_closed:
             await session.close()
         KeyGuard(self._store, session, item).watch_after(item.mod_revision)
         return session
@@ -74,7 +76,8 @@ class AsyncRegistration(AsyncResource):
         failures = 0
         while True:
             await session.wait_lost()
-            # The old lease is left to expire: the key stays until the new one takes it over.
+            # The lost session's lease is left to expire and is not revoked. That way the instance's
+            # key can stay in place until the new lease takes it over.
             failures += 1
             await transport.back_off(failures)
             if self._is_closed or transport.closed:

@@ -68,7 +68,7 @@ class AsyncSession(AsyncResource):
         """Why the session is lost; empty while it is not."""
         self._has_expired = self._is_revoked = False
         self._renewal_connection: MemberConnection | None = None
-        """Where the newest renewal was sent, until any has succeeded."""
+        """The connection of the newest renewal attempt; None once a renewal has had a response."""
         self._renewal_failure = ""
         self._key_numbers = count(1)
         self._released_keys: set[bytes] = set()
@@ -80,7 +80,8 @@ class AsyncSession(AsyncResource):
     def lease(self) -> int:
         """The ID of the lease, for `put(..., lease=session.lease)`."""
         self._transport.check_process()
-        if not self._lease:  # a put with lease 0 would create a permanent key
+        # Never return 0: a put with lease 0 would create a key that never expires.
+        if not self._lease:
             raise RuntimeError("the session has not been started")
         return self._lease
 
@@ -96,12 +97,14 @@ class AsyncSession(AsyncResource):
             return 0.0
         if (remaining := self._time_left()) > 0:
             return remaining
-        # A late response must not revive the session. A signal handler may get here, so no lock.
+        # Record the expiry, so that a late renewal response cannot revive the session. No lock is
+        # taken, because a signal handler may run this code while its thread holds the lock.
         self._has_expired = True
         return 0.0
 
     def _time_left(self) -> float:
-        # Safety: the holder must learn of the loss before the server can expire the lease.
+        # Safety: the margin makes the holder learn of the loss before the server can expire the
+        # lease.
         return self._renewed_at + self._ttl * (1 - SAFETY_MARGIN_TTL_FRACTION) - now()
 
     @property
@@ -145,10 +148,12 @@ class AsyncSession(AsyncResource):
         """Stops the renewals and revokes the lease, which deletes its keys. If the cluster is
         unavailable, the lease is left to expire.
         """
-        # Safety: a forked child must not revoke its parent's lease.
+        # Safety: a forked child must not revoke the lease, which its parent still relies on.
         if self._transport.pool.is_detached:
             return
-        self._mark_lost("it was closed")  # before the revocation lets another client in
+        # Mark the session as lost before revoking its lease. After the revocation another client
+        # can take over its locks, so they must already be invalid here.
+        self._mark_lost("it was closed")
         if self._lease and not self._is_revoked:
             self._is_revoked = True
             if is_caller_interrupted():
@@ -156,7 +161,9 @@ class AsyncSession(AsyncResource):
                 return
             try:
                 await self._revoke()
-            except BaseException:  # after a cancellation, others must not wait for the whole TTL
+            except BaseException:
+                # The revocation was cancelled or interrupted. Repeat it in the background, or other
+                # clients would wait for the whole TTL to get this session's locks.
                 self._transport.runtime.spawn(self._revoke(), "revocation", self._abandon)
                 raise
 
@@ -186,7 +193,10 @@ class AsyncSession(AsyncResource):
             self._abandon(error)
 
     def _abandon(self, error: ClientError) -> None:
-        """Gives up a release that has failed. A finalizer may get here, so it takes no lock."""
+        """Gives up after a failed revocation, and leaves the lease to expire.
+
+        It takes no lock, because a finalizer may call it.
+        """
         self._has_expired = True
         log.info("lease %x is left to expire: %s", self._lease, error)
 
@@ -202,7 +212,9 @@ class AsyncSession(AsyncResource):
                 deadline - monotonic(),
                 on_attempt=lambda _: sent_at.append(now()),
             )
-            # After a failover the call may have used up the validity. That lease has no keys.
+            # Validity counts from the first attempt, so retries during a failover may have used up
+            # much of it. If half of the TTL is gone, grant another lease. The abandoned lease has
+            # no keys, and expires.
             if now() - sent_at[0] < lease.TTL / 2:
                 break
             sent_at.clear()
@@ -226,7 +238,8 @@ class AsyncSession(AsyncResource):
                 due_at = now() + self._ttl * _HEDGE_AFTER_TTL_FRACTION
                 renewal = self._renew_with_retries(due_at)
                 transport.runtime.spawn(renewal, "renewal", self._record_renewal_failure)
-        # The lease is not revoked here: that would take the margin away from the holder.
+        # The session is lost, but its lease is not revoked. The time until the lease expires is the
+        # safety margin in which the holder can stop before another client takes over.
         failure = self._renewal_failure or "; ".join(transport.failures.copy().values())
         self._mark_lost(self._describe_loss() + (f" ({failure})" if failure else ""))
 
@@ -248,7 +261,8 @@ class AsyncSession(AsyncResource):
 
     async def _renew(self) -> None:
         def on_attempt(connection: MemberConnection) -> None:
-            self.check()  # renewing a lost session would only delay the next holder
+            # Raise instead of renewing a lost session, which would only delay the next lock holder.
+            self.check()
             self._renewal_connection = connection
 
         sent_at = now()
@@ -263,14 +277,16 @@ class AsyncSession(AsyncResource):
         with self._lock:
             # Safety: a late response must not revive a session that was reported as lost.
             if self.is_valid and sent_at > self._renewed_at:
-                # Safety: the server may have renewed the lease long before its response arrived.
+                # Safety: count the TTL from when the request was sent. The server may have renewed
+                # the lease long before its response arrived.
                 self._renewed_at = sent_at
 
     async def _delete_released_keys(self, delay_s: float) -> None:
         if await self.wait_lost(delay_s):
             return
         request = rpc.LeaseTimeToLiveRequest(ID=self._lease, keys=True)
-        with suppress(ClientError):  # the next renewal tries again
+        # A failure is ignored, because this cleanup runs again after the next renewal.
+        with suppress(ClientError):
             for key in (await self._transport.call(methods.TIME_TO_LIVE, request)).keys:
                 if key in self._released_keys:
                     await self._transport.call(_REPEATABLE_DELETE, rpc.DeleteRangeRequest(key=key))
@@ -316,7 +332,8 @@ class SessionShare(AsyncSession):
         if parent._transport is not self._transport:
             raise ValueError("the session belongs to another client")
         parent.check()
-        # Safety: locks that share a session must not share a key.
+        # Safety: the counter gives each acquisition its own key. Two locks with one key would both
+        # consider themselves the holder.
         self.key = b"%s%x-%x" % (prefix, self._lease, next(parent._key_numbers))
         self.unanswered_writes = 0
         """How many requests that create the key may still be on their way."""
@@ -339,7 +356,8 @@ class SessionShare(AsyncSession):
                 released.discard(key)
                 return
         cleanup = self.parent._delete_released_keys(_FIRST_CLEANUP_DELAY_S)
-        self._transport.runtime.spawn(cleanup, "cleanup", None)  # each renewal does it too
+        # The cleanup needs no abort handler, because each renewal of the parent repeats it.
+        self._transport.runtime.spawn(cleanup, "cleanup", None)
 
     def _abandon(self, error: ClientError) -> None:
         self._has_expired = True

@@ -29,8 +29,8 @@ from rusd.client.watch_stream import WatchMultiplexer
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime.backoff import Backoff
 
-# Retrying these is harmless: a duplicate lease has no keys and expires, and a second revocation
-# finds no lease.
+# Unlike other writes, these two may be retried. A duplicate grant creates a lease that has no keys
+# and expires, and a repeated revocation finds no lease.
 RETRYABLE_LEASE_GRANT = methods.GRANT._replace(repeatable=True)
 _RETRYABLE_LEASE_REVOKE = methods.REVOKE._replace(repeatable=True)
 _MAX_CONFLICT_BACKOFF_S: Final = 1.0
@@ -56,7 +56,11 @@ class ProcessConnections:
         self._options = transport.options
         self._runtime_type = type(transport.runtime)
         self._by_pid = {os.getpid(): WatchMultiplexer(transport)}
-        """Keeps those of parent processes, because grpcio's finalizers must not run on them."""
+        """Each process's watch stream and transport, by process ID.
+
+        A forked child keeps its parent's entry, because grpcio's finalizers must not run on
+        inherited objects.
+        """
         self._is_closed = False
 
     def watches(self) -> WatchMultiplexer:
@@ -195,7 +199,8 @@ class Store:
         request = self._codec.range_request(get)
         while True:
             response = await self._transport.call(methods.RANGE, request, timeout)
-            # Safety: pages from different revisions would not be a consistent snapshot.
+            # Safety: read every later page at the first page's revision. Pages from different
+            # revisions would not be a consistent snapshot.
             request.revision = max(request.revision, 0) or response.header.revision
             yield self._codec.range_result(response, request.revision)
             if not response.more:
@@ -242,21 +247,25 @@ class Store:
         """
         step = 10 ** max(len(str(ttl)) - 2, 0)
         rounded = ttl + -ttl % step
-        # No lease expires in the period of its grant. So an expired ID is not granted again, which
-        # a repeated revocation by etcd's leader would hit.
+        # The lease ID also depends on the current period, which is no longer than the TTL. A lease
+        # thus outlives the period of its grant, and an expired ID is not granted again. Otherwise a
+        # repeated revocation of the old lease by etcd's leader could hit the new one.
         period = wall_time() // (rounded - step + 1)
         for index, seconds in enumerate((ttl, rounded)):
             digest = sha256(b"%d %d %d %b" % (index, rounded, period, key)).digest()
             lease = int.from_bytes(digest[:8]) >> 1
             granted = await self._renew_or_grant(lease, seconds, deadline)
-            # Safety: a shorter lease would delete the key early.
+            # Safety: the lease may already have existed with another TTL. A shorter one would
+            # delete the key early.
             if ttl <= granted <= max(rounded, _DEFAULT_MIN_TTL_S):
                 return lease
         return (await self.grant_lease(ttl, timeout=deadline - monotonic())).id
 
     async def _renew_or_grant(self, lease: int, ttl: int, deadline: float) -> int:
-        """Returns the lease's granted TTL, or 0 if it cannot be used: it has just ended, or has a
-        key that this user may not write.
+        """Renews the lease with this ID, or grants it if it does not exist, and returns its TTL.
+
+        Returns 0 if the lease cannot be used: it has just expired or was revoked, or it has a key
+        that this user may not write.
         """
         request = rpc.LeaseGrantRequest(TTL=ttl, ID=lease)
         try:

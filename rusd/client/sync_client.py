@@ -281,11 +281,13 @@ class _Lock(_BlockingWrapper[LockCore]):
         run_isolated(partial(self._core.__aexit__, exc_type))
 
     def __del__(self) -> None:
-        # A handler can raise at the last instruction of `__enter__` or the first of `__exit__`
-        # (CPython issue 74174). The lock would then be renewed forever.
+        # Release a lock whose `with` statement was cut short. A signal handler can raise at the
+        # last instruction of `__enter__` or the first of `__exit__` (CPython issue 74174), and the
+        # lock would then be renewed forever.
         core = self._core
         held = self._core._acquisition
-        # Safety: a lock that was acquired explicitly may still be relied on.
+        # Safety: release only a lock that a `with` statement acquired. The application may still
+        # rely on one that it acquired explicitly, even after dropping this object.
         if self._is_used_by_statement and held and held.is_block and not held.is_released:
             session = held.session
             session._transport.runtime.spawn(core._release(held), "release", session._abandon)

@@ -24,7 +24,10 @@ CLEANUP_TIMEOUT_S: Final = 2.0
 """How long a caller waits for background work that it has told to stop."""
 _IDLE_TIMEOUT_S: Final = 5.0
 _SIGNAL_POLL_INTERVAL_S: Final = 0.2
-"""A signal that the kernel delivers to another thread does not wake the main thread."""
+"""How often the main thread wakes up to run signal handlers while it waits for a worker.
+
+A signal that the kernel delivers to another thread does not wake the main thread.
+"""
 
 
 class _Cancelled(BaseException):
@@ -60,7 +63,8 @@ class ThreadCondition:
     def notify(self) -> None:
         """Makes all waiters evaluate their predicates again."""
         for waiter in self._waiters.copy():
-            with suppress(RuntimeError):  # it has been notified already
+            # Releasing raises RuntimeError if this waiter was already notified, which is harmless.
+            with suppress(RuntimeError):
                 waiter.release()
 
     def block_until(self, predicate: Callable[[], object], timeout: float | None) -> bool:
@@ -100,20 +104,24 @@ class _Worker(threading.Thread):
             self._changed.notify()
 
     def run(self) -> None:
-        _operation.set(None)  # a thread can inherit its creator's context
+        # A new thread can inherit its creator's context variables. Clear the current operation, or
+        # cancelling the creator's operation would also cancel this worker's tasks.
+        _operation.set(None)
         idle = _idle_workers[os.getpid()]
         while (work := self._inbox.popleft()) is not None:
             work()
             del work
             idle.append(self)
             while not self._changed.block_until(lambda: self._inbox, _IDLE_TIMEOUT_S):
-                with suppress(ValueError):  # it has just been taken
+                # After the idle timeout, the worker exits. If `remove` raises ValueError, another
+                # thread has just taken this worker to assign it work, so keep waiting.
+                with suppress(ValueError):
                     idle.remove(self)
                     return
 
 
 _idle_workers: Final[defaultdict[int, deque[_Worker]]] = defaultdict(deque)
-"""By process ID, because threads do not survive a fork."""
+"""The idle workers, by process ID, because threads do not survive a fork."""
 
 
 def submit(work: Callable[[], object]) -> bool:
@@ -188,7 +196,8 @@ def cancellable(wake: Callable[[], None]) -> Iterator[None]:
     finally:
         operation.wake = None
         if operation.is_cancelled:
-            operation.is_cancelled = False  # its cleanup may wait again
+            # Deliver the cancellation only once, because the operation's cleanup may wait again.
+            operation.is_cancelled = False
             raise _Cancelled
 
 
@@ -226,7 +235,9 @@ def call_isolated(work: Callable[[], T], undo: Callable[[T], object] | None = No
         while not operation.changed.block_until(lambda: operation.is_done, _SIGNAL_POLL_INTERVAL_S):
             pass
     except BaseException:
-        submit(run_once)  # the first `submit` may have been interrupted, and a release must run
+        # A signal handler has raised, perhaps inside the first `submit`. Submit again, because an
+        # operation that releases a lock must still run. `run_once` prevents a second run.
+        submit(run_once)
         finished = threading.Lock()
         finished.acquire()
         submit(lambda: operation.abandon(undo, finished.release))

@@ -49,8 +49,9 @@ from rusd.pb.rpc_pb2 import AuthenticateRequest, RangeRequest
 _MAX_TIMEOUT_S: Final = 365 * 24 * 3600.0
 """The upper limit for a call's timeout, one year. Much larger values overflow gRPC's deadlines."""
 _MAX_DOWNLOAD_SILENCE_S: Final = 30.0
-"""A download cannot move to another member. It fails if its member has been replaced, and sends
-nothing for this long.
+"""How long a download may receive nothing after the pool has failed over from its member.
+
+The download then fails, because it cannot move to another member.
 """
 _KEY_VALUE_PATHS: Final = frozenset(each.path for each in (RANGE, PUT, DELETE_RANGE, TXN))
 
@@ -206,7 +207,8 @@ class Transport:
                 )
             if method.path != KEEP_ALIVE.path:
                 return connection.channel.start(method.path, message, metadata, on_done)
-            # `etcd grpc-proxy` drops the response if the stream is half-closed before it.
+            # LeaseKeepAlive is a streaming RPC. Keep the stream open until the response arrives,
+            # because `etcd grpc-proxy` drops the response of a half-closed stream.
             stream = connection.channel.open(method.path, None, metadata)
             stream.send(message)
             return FirstResponse(self.runtime, stream, on_done, is_last=True)
@@ -344,7 +346,8 @@ class Transport:
         if callable(password):
             try:
                 password = to_bytes(await self.runtime.run_blocking(password)).decode()
-                password = password.rstrip("\r\n")  # as most files end
+                # The function often reads a password file, and most files end with a newline.
+                password = password.rstrip("\r\n")
             except Exception as error:
                 text = f"the password function failed: {error!r}"
                 raise AuthError(text, details=errors.AUTH_FAILED) from error

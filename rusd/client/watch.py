@@ -117,6 +117,7 @@ class AsyncWatch(AsyncResource):
         return self._events.popleft()
 
     def __del__(self) -> None:
-        # A finalizer can run while its thread holds the stream's lock, so it only sets a flag.
+        # Only set a flag, and let the watch stream cancel the watch later. A finalizer can run
+        # while its thread holds the stream's lock, so unsubscribing here could deadlock.
         if self._subscription is not None:
             self._subscription.is_closed = True

@@ -49,14 +49,18 @@ report a revision before they have sent its events.
 """
 _BROADCAST_WATCH_ID: Final = -1
 _FIRST_WATCH_ID: Final = 1 << 40
-"""The ID that a stream requests for its first watcher. `etcd grpc-proxy` ignores the request, which
-identifies it. It confirms watchers out of order, and keeps streams open across a restore.
+"""The watch ID that a stream requests for its first watcher, to detect `etcd grpc-proxy`.
+
+The proxy ignores the requested ID. It needs special handling, because it confirms watchers out of
+order, and keeps streams open across a restore.
 """
 _MAX_LOGINS: Final = 3
 _MAX_REPLACED_STREAMS: Final = 3
 _REPLACEMENT_INTERVAL_S: Final = 10.0
-"""The time that a stream gets for each replaced one that is still open. On a slow link they are all
-receiving the same large response, and one more would only take bandwidth.
+"""How long a new stream is kept before it may be replaced, per replaced stream that is still open.
+
+On a slow link all these streams are receiving the same large response, and one more would only take
+bandwidth.
 """
 _MAX_CONCURRENT_VERIFICATIONS: Final = 8
 _PROGRESS_REQUEST: Final = rpc.WatchRequest(
@@ -221,7 +225,10 @@ class WatchMultiplexer:
             self.transport.runtime.spawn(self._run(), "watch stream", self._on_abort)
 
     def _on_abort(self, error: TaskAbortedError) -> None:
-        """Fails all watches. Resuming them would keep the application from stopping its tasks."""
+        """Fails all watches after the stream's task was cancelled or has failed.
+
+        Resuming them would keep the application from stopping its tasks.
+        """
         self._is_running = False
         self._fail_all(error)
 
@@ -257,7 +264,8 @@ class WatchMultiplexer:
             raise
         error = subscription.error
         is_cancelled = isinstance(error, TaskAbortedError) and error.is_cancellation
-        # Cleanup code that runs after all tasks were cancelled can find the old stream.
+        # Code that runs just after the application cancelled all tasks can subscribe to the
+        # cancelled stream, which fails the new watch too. Subscribe again, on a new stream.
         if is_cancelled and not subscription.is_established:
             return await self.subscribe(request, deadline - monotonic(), is_raw=is_raw)
         return subscription
@@ -401,7 +409,9 @@ class WatchMultiplexer:
             return []
         subscription = watcher.subscription
         if subscription.is_paused or subscription not in self._subscriptions:
-            del reader.watchers[response.watch_id]  # its next events would follow a gap
+            # These events are dropped, so forget the watcher. Delivering its later events would
+            # leave a gap in the watch.
+            del reader.watchers[response.watch_id]
             return []
         self._on_events(subscription, response, size)
         return [subscription]
@@ -422,12 +432,13 @@ class WatchMultiplexer:
         if response.canceled:
             self._on_cancelled(subscription, response)
             return [subscription]
-        # Safety: 0 means "from now on", which would skip whatever happens before the watch is
-        # resumed.
+        # Safety: replace a start revision of 0, which means "from now on", by the actual revision.
+        # Resuming with 0 would skip the events that happen while the watch is disconnected.
         if not subscription.request.start_revision:
             subscription.request.start_revision = response.header.revision + 1
             subscription.first_revision = subscription.request.start_revision
-        # The proxy can echo the start revision, which the cluster need not have reached.
+        # Record a revision that the cluster has reached, for rollback detection. `etcd grpc-proxy`
+        # can echo the requested start revision in the header, which proves nothing.
         start = subscription.request.start_revision
         revision = response.header.revision
         if not subscription.is_established and not (self._is_proxied and revision == start):
@@ -446,12 +457,13 @@ class WatchMultiplexer:
     ) -> None:
         events = response.events
         start = subscription.request.start_revision
-        # Safety: a lagging etcd member can send events from before the start revision (etcd issue
-        # 20221).
+        # Safety: drop events from before the start revision, which the consumer must not get. A
+        # lagging etcd member can send them (etcd issue 20221).
         if events[0].kv.mod_revision < start:
             del events[: sum(each.kv.mod_revision < start for each in events)]
         if events:
-            # Safety: fragmentation is not requested, so a response has all events of its revisions.
+            # Safety: resume after the last event's revision. That skips nothing, because
+            # fragmentation is not requested, so a response has all events of its revisions.
             subscription.request.start_revision = events[-1].kv.mod_revision + 1
             if subscription.checkpoint is not None:
                 is_filtered = bool(subscription.request.filters)
@@ -463,10 +475,12 @@ class WatchMultiplexer:
         self._pending_progress_requests = max(self._pending_progress_requests - 1, 0)
         changed = []
         for watcher in list(self._watchers.values()):
-            # In etcd, a watcher's confirmation can overtake an earlier progress response, which
-            # says nothing about that watcher. Such a response has no newer revision than it.
+            # In etcd, a watcher's confirmation can overtake the response to an earlier progress
+            # request. Such a response says nothing about the new watcher, and its revision is no
+            # newer than the one at which the watcher was created.
             if (
-                # Safety: a response to an earlier progress request would skip this watch's events.
+                # Safety: advancing on a response to an earlier progress request would skip events
+                # that this watcher has yet to receive.
                 watcher.follows_progress_request
                 and response.header.revision <= watcher.created_at_revision
             ):
@@ -487,7 +501,8 @@ class WatchMultiplexer:
         """Advances a watch's resume revision to just after that of the progress notification
         `progress`, never backwards. Returns whether to deliver the notification to the consumer.
         """
-        # Safety: a lagging member must not make the watch repeat events.
+        # Safety: never move the resume revision backwards. A lagging member reports an older
+        # revision, and resuming from there would repeat events.
         if progress.header.revision < subscription.request.start_revision:
             return False
         subscription.request.start_revision = progress.header.revision + 1
@@ -498,12 +513,14 @@ class WatchMultiplexer:
         self, subscription: Subscription, response: rpc.WatchResponse, size: int
     ) -> None:
         buffer = subscription.buffer
-        # A response covers the progress before it, so a quiet watch does not fill its buffer.
+        # A new response supersedes a progress notification at the end of the buffer. Drop that
+        # notification, or a quiet watch that is not read would fill its buffer.
         if subscription.reports_progress and buffer and not buffer[-1].response.events:
             subscription.buffered_bytes -= buffer.pop().size
         buffer.append(_BufferedResponse(response, size))
         subscription.buffered_bytes += size
-        # Safety: blocking the stream instead would stall the client's other watches, and so its
+        # Safety: when the buffer is full, pause only this watch, by cancelling its watcher.
+        # Blocking the shared stream instead would stall the client's other watches, and so its
         # locks.
         if subscription.buffered_bytes > MAX_BUFFER_BYTES:
             subscription.is_paused = True
@@ -511,11 +528,12 @@ class WatchMultiplexer:
 
     def _on_cancelled(self, subscription: Subscription, response: rpc.WatchResponse) -> None:
         reason = response.cancel_reason
-        # `etcd grpc-proxy` checks a watch's permission with a read, and reports any error of it.
+        # `etcd grpc-proxy` checks a watch's permission with a read, and cancels the watch with any
+        # error of that read. If the error is transient, reopen the stream and keep the watch.
         if is_transient(StatusError("UNKNOWN", reason)):
             raise StatusError("UNAVAILABLE", reason.rpartition(" desc = ")[2])
-        # A stream keeps the token that it was opened with. Early etcd 3.5 releases report an
-        # expired one as "permission denied".
+        # A stream keeps the token that it was opened with, so an expired token needs a new login
+        # and a new stream. Early etcd 3.5 releases report an expired token as "permission denied".
         may_be_stale = reason.endswith(errors.STALE_TOKEN_ERRORS) or (
             response.created and reason.endswith(errors.PERMISSION_DENIED)
         )
@@ -574,7 +592,9 @@ class WatchMultiplexer:
             failures, logins = (1, 0) if has_served else (failures + 1, logins)
             if status is None:
                 continue
-            if not isinstance(status, StatusError):  # a protocol violation
+            # Any exception other than a gRPC status means that the server's responses violated the
+            # watch protocol. Fail all watches instead of retrying.
+            if not isinstance(status, StatusError):
                 self._fail_all(ClientError(f"the watch stream failed: {status!r}"))
             elif status.details in errors.STALE_TOKEN_ERRORS:
                 logins += 1
@@ -671,8 +691,11 @@ class WatchMultiplexer:
             return has_moved and age >= len(self._replaced_streams) * _REPLACEMENT_INTERVAL_S
 
         while not await reader.finished.wait_for(is_obsolete, interval):
-            pool.ensure_monitored()  # its thread may have failed to start
-            if connection.responded_at > reader.opened_at + interval:  # it is not congested
+            # Restart the pool's monitor, in case its thread could not be started earlier.
+            pool.ensure_monitored()
+            # The new connection is getting responses, so the link is not congested. The replaced
+            # streams, which were kept in case they deliver first, are no longer needed.
+            if connection.responded_at > reader.opened_at + interval:
                 self._cancel_replaced_streams(keep=0)
 
     def _cancel_replaced_streams(self, keep: int) -> None:
@@ -696,12 +719,16 @@ class WatchMultiplexer:
                 for subscription in changed:
                     subscription.notify()
             raise StatusError("UNAVAILABLE", "the member closed the watch stream")
-        except Exception as error:  # consumers must not wait forever after a protocol violation
+        except Exception as error:
+            # Catch every exception, not only gRPC errors. After a protocol violation, consumers
+            # would otherwise wait forever.
             reader.fail(error)
 
     def _suspect_rollback(self) -> None:
-        """Holds back new responses until each watch's checkpoint has been verified. That starts
-        once there is a stream, because the restore may be yet to come.
+        """Holds back new responses until each watch's checkpoint has been verified.
+
+        Verification starts only once a stream is open. While the client is disconnected, the
+        cluster may yet be restored.
         """
         with self._lock:
             for each in self._subscriptions:
@@ -758,7 +785,9 @@ class WatchMultiplexer:
                 return subscription.verify_state is None or await subscription.verify_state(timeout)
             except ClientError as error:
                 if not transport.is_temporary(error):
-                    break  # no evidence; the server also rejects a watcher that lacks permission
+                    # A permanent error is no evidence of a rollback, so the history counts as
+                    # intact. If a permission is missing, the server rejects the watcher itself too.
+                    break
             failures += 1
             await transport.back_off(failures)
         return True
@@ -787,7 +816,9 @@ class WatchMultiplexer:
                     self._send_progress_request()
                 keys = (each.request.key for each in self._subscriptions if each.checkpoint)
                 key = next(keys, None) if self._is_proxied else None
-            if key is not None:  # the transport compares the revision of the response
+            # `etcd grpc-proxy` keeps the stream open across a restore, so poll with a read. The
+            # transport starts a rollback check if the read's revision has gone backwards.
+            if key is not None:
                 with suppress(ClientError):
                     await self.transport.call(RANGE, rpc.RangeRequest(key=key, count_only=True))
         stream.cancel()
