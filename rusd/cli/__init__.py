@@ -27,15 +27,22 @@ COMPLETION_VARIABLE: Final = "_RUSD_COMPLETE"
 
 def main() -> NoReturn:
     """Runs the `rusd` command with `sys.argv`, and exits with its exit code."""
-    from rusd.cli.server import serve  # imports this module
+    # Imported here to avoid a cycle: `rusd.cli.server` imports this module.
+    from rusd.cli.server import serve
 
     with ExitStack() as stack:
         if len(sys.argv) > 1 and sys.argv[1] in SUBCOMMANDS:
-            from rusd.cli import process  # it records the environment
+            # Import `process` before setting GRPC_VERBOSITY below. It records the caller's
+            # environment at import, and child programs must not inherit that variable.
+            from rusd.cli import process
 
-            gc.set_threshold(50_000)  # imports leave no garbage, so collections only cost time
-            os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # or grpcio logs each failed handshake
+            # Collect less often. A subcommand mostly imports modules, which leaves no garbage.
+            gc.set_threshold(50_000)
+            # Otherwise grpcio would log each failed TLS handshake to stderr.
+            os.environ.setdefault("GRPC_VERBOSITY", "NONE")
             process.prepare_streams()
             stack.enter_context(process.dying_of_signals())
-        stack.callback(gc.freeze)  # skips the collection at exit, which took 15% of `ctl put`
+        # Freezing all objects skips the garbage collection at exit, which took 15% of the run time
+        # of `rusd ctl put`.
+        stack.callback(gc.freeze)
         serve.main(prog_name="rusd", windows_expand_args=False)

@@ -253,8 +253,9 @@ def restore(
                 bump = _revision_bump(
                     catalog, point.revision, bump_revision, bump_by_default=output is None
                 )
-                # Members restored to different points get different cluster IDs, and reject each
-                # other.
+                # Derive the cluster ID from the restored point. Members that were restored to
+                # different points then reject each other, instead of forming one cluster with
+                # different data.
                 state = f"{chain.timeline.name} {point.index} {point.revision} {bump.min_revision}"
                 salt = int.from_bytes(sha256(state.encode()).digest()[:8], "big")
                 identity = identity._replace(cluster_id=cluster_id([identity.cluster_id, salt]))
@@ -340,7 +341,9 @@ def verify(url: str, key_file: str, timeline: str) -> None:
 @click.option("--yes", is_flag=True, help="Do not prompt for confirmation.")
 def delete(url: str, key_file: str, timeline: str, force: bool, yes: bool) -> None:
     """Delete a timeline that is no longer needed. Retention never does that."""
-    if not timeline:  # Safety: an unset shell variable must not select the current timeline.
+    # Safety: an empty name, as from an unset shell variable, must not select the current timeline
+    # for deletion.
+    if not timeline:
         raise bad_arguments_error("--timeline needs a name. `rusd archive status URL` lists them")
     with _open_catalog(url, key_file, _RESTORE_RETRY_S, needs_key=False) as catalog:
         from rusd.extensions.archive.errors import ArchiveError
@@ -402,7 +405,8 @@ def _staged_output(output: Path) -> "Iterator[StagedRestore]":
         stack.callback(os.close, lock_directory(scratch))
         stack.callback(shutil.rmtree, scratch)
         data = scratch / "data"
-        shutil.rmtree(data, ignore_errors=True)  # left by a killed command
+        # Remove any partial data that an earlier, killed run of this command left behind.
+        shutil.rmtree(data, ignore_errors=True)
         data.mkdir()
         yield StagedRestore(data, wal_directory(data, ""))
         export_to_file(current_database(data / "member"), output, progress_bar)

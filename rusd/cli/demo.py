@@ -50,7 +50,9 @@ def demo() -> None:
     Press k to kill the leader, or d to delete a prefix and r to restore it. All data, including the
     continuous backup, is in temporary directories, which are removed on exit.
     """
-    for number in (signal.SIGINT, signal.SIGTERM):  # the normal ways to stop it
+    # Both signals are normal ways to stop the demo. Make both raise KeyboardInterrupt, which leads
+    # to the same cleanup as pressing q.
+    for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.default_int_handler)
     click.echo("starting three members")
     stopped = threading.Event()
@@ -59,8 +61,10 @@ def demo() -> None:
         _kubernetes_workload,
         *(partial(_lock_workload, name) for name in _WORKERS),
     ]
-    archive = fork_server().make_directory("archive")  # removed even if this process is killed
-    # Production settings, so that the console does not open with warnings.
+    # The fork server removes this directory when it exits, even if this process is killed.
+    archive = fork_server().make_directory("archive")
+    # Use production settings (compaction, backups, fsync), so that the console does not open with
+    # warnings.
     with cluster(
         3, "--auto-compaction-retention=1h", f"--archive-url=file://{archive}", fsync=True
     ) as members:
@@ -157,7 +161,10 @@ def _delete_config(member: Member) -> int:
 
 
 def _wait_for_backup(gateway: Gateway, revision: int) -> None:
-    """Waits until the continuous backup has `revision`. The console explains it if that fails."""
+    """Waits until the continuous backup has `revision`, or gives up silently after a timeout.
+
+    If the backup is failing, the web console shows the reason.
+    """
     deadline = time.monotonic() + _BACKUP_TIMEOUT_S
     while time.monotonic() < deadline:
         for state in gateway.call("overview/members")["members"]:
@@ -171,7 +178,7 @@ def _restore_config(member: Member, revision: int) -> None:
     endpoints = f"--endpoints={member.client_url}"
     arguments = f"ctl {endpoints} restore --at {revision} {_CONFIG_PREFIX} --yes"
     click.echo(f"$ {program_name()} {arguments}")
-    # The user's own settings are for another cluster.
+    # Drop the user's ETCDCTL_* variables, which are meant for another cluster than the demo's.
     environment = {name: x for name, x in os.environ.items() if not name.startswith("ETCDCTL_")}
     subprocess.run([sys.executable, "-m", "rusd", *arguments.split()], env=environment, check=False)
 

@@ -1,6 +1,4 @@
-"""Makes a subcommand behave as a process as etcdctl does: its signals, standard streams and
-children.
-"""
+"""Handles a subcommand's signals, standard streams and child processes as etcdctl does."""
 
 import io
 import os
@@ -13,7 +11,9 @@ from typing import Final, NamedTuple, NoReturn
 _CALLER_ENVIRONMENT: Final = dict(os.environ)
 """The environment for child processes, without the variables that this process sets for itself."""
 if sys.flags.utf8_mode and not {"PYTHONUTF8", "LC_ALL"} & os.environ.keys():
-    _CALLER_ENVIRONMENT.pop("LC_CTYPE", None)  # Python has replaced the C locale (PEP 538)
+    # Under the C locale, Python sets LC_CTYPE in its own environment (PEP 538). The caller did not
+    # set that value, so child programs must not inherit it.
+    _CALLER_ENVIRONMENT.pop("LC_CTYPE", None)
 _SIGNAL_STATUS_BASE: Final = 128
 _KILLED_STATUS: Final = 255
 
@@ -33,8 +33,10 @@ def prepare_streams() -> None:
 
 @contextmanager
 def dying_of_signals() -> Iterator[None]:
-    """Unwinds the block on SIGINT, and then dies of that signal. A shell stops its script only if
-    the command has died of Ctrl-C. A second signal skips the cleanup.
+    """Unwinds the block on SIGINT, and then kills the process with that signal.
+
+    A shell stops its script only if the command has died of Ctrl-C, not if it has merely exited. A
+    second signal skips the cleanup.
     """
     received: list[int] = []
 
@@ -43,9 +45,12 @@ def dying_of_signals() -> Iterator[None]:
         signal.signal(number, signal.SIG_DFL)
         sys.exit(_SIGNAL_STATUS_BASE + number)
 
-    if signal.getsignal(signal.SIGINT) != signal.SIG_IGN:  # as it is in a script's background jobs
+    # A shell script's background jobs start with SIGINT ignored. Keep ignoring it in that case.
+    if signal.getsignal(signal.SIGINT) != signal.SIG_IGN:
         signal.signal(signal.SIGINT, unwind)
-    if os.getpid() == 1:  # a container's first process gets only the signals that it handles
+    # As PID 1 of a container, the process gets only the signals that it handles. Without a handler,
+    # SIGTERM would not stop it.
+    if os.getpid() == 1:
         signal.signal(signal.SIGTERM, unwind)
     try:
         yield
@@ -55,7 +60,10 @@ def dying_of_signals() -> Iterator[None]:
 
 
 def die_of(number: int) -> NoReturn:
-    """Dies of a signal. PID 1 cannot, and exits with the status that a shell would report."""
+    """Kills this process with the signal `number`.
+
+    PID 1 cannot kill itself that way, so it exits with the status that a shell would report.
+    """
     signal.signal(number, signal.SIG_DFL)
     signal.raise_signal(number)
     os._exit(_SIGNAL_STATUS_BASE + number)
@@ -74,7 +82,8 @@ def run_program(args: Sequence[str], variables: Mapping[str, str]) -> ProgramFai
     It inherits the caller's descriptors, except standard input, which belongs to the calling
     script. It is never killed, because its own children would continue.
     """
-    import subprocess  # short commands do not need it
+    # Imported here because most commands run no program, and should start quickly.
+    import subprocess
 
     try:
         status = subprocess.Popen(

@@ -139,13 +139,15 @@ def _completion_option(flag: ServerFlag) -> click.Option:
 def serve(ctx: click.Context) -> None:
     """The root `rusd` command, which runs a member unless a subcommand was given."""
     if ctx.invoked_subcommand is None:
-        from rusd.server.start import start_member  # subcommands load no server module
+        # Imported here so that subcommands do not load the server's modules.
+        from rusd.server.start import start_member
 
         start_member(ctx.args, EXTENSIONS)
 
 
 def _version_text() -> str:
-    import importlib.metadata  # takes 30 ms, and the server does not need it
+    # Imported here because `importlib.metadata` takes 30 ms to load, and only --version needs it.
+    import importlib.metadata
     import platform
 
     return "\n".join(

@@ -52,5 +52,6 @@ def format_size(size: int) -> str:
     while value >= 1000:
         value = value / 1000
         unit = next(units)
-    value = int(value * 10 + 0.5) / 10  # etcdctl rounds twice: 364.54, then 364.5, then 364
+    # Round to one decimal first, because etcdctl rounds twice: 364.54 becomes 364.5, and then 364.
+    value = int(value * 10 + 0.5) / 10
     return f"{value:.1f} {unit}" if value < 10 else f"{value:.0f} {unit}"

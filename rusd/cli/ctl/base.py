@@ -47,7 +47,7 @@ class _EtcdctlSyntax(click.Command):
         except CommandError:
             if not ctx.resilient_parsing:
                 raise
-            # shell completion passes incomplete command lines
+            # Shell completion passes incomplete command lines, so a parse error is expected.
             given = []
             positional = args
         texts: dict[CtlFlag, str] = {}
@@ -128,7 +128,8 @@ class CtlCommand(_EtcdctlSyntax):
         command_line = _flags_on_command_line(ctx)
         settings = GlobalFlags.from_command_line(command_line)
         parent = ctx.parent.command if ctx.parent else None
-        # A group's flags have variables too.
+        # The flags of the parent group, such as `endpoint --cluster`, can also be set through
+        # ETCDCTL_* variables.
         inherited = parent.own_flags if isinstance(parent, CtlGroup) else ()
         arguments = self._callback_arguments(ctx) | given_values(inherited, command_line)
         for name in unknown_variables((*GLOBAL_FLAGS, *inherited)):
@@ -234,7 +235,10 @@ def group(
 
 
 def reject_arguments(args: Sequence[str]) -> None:
-    """Raises `CommandError` for any argument: a URL that is ignored would mean localhost."""
+    """Raises `CommandError` if there is any positional argument.
+
+    If a member's URL were silently ignored, the command would run against localhost instead.
+    """
     if args:
         raise bad_arguments_error(f'unexpected argument "{args[0]}"; members go into --endpoints')
 

@@ -50,13 +50,17 @@ class _Signals:
         self.check()
 
     def check(self) -> None:
-        """Raises `Interrupted` if that is due. The handler's exception is lost in a finalizer."""
+        """Raises `Interrupted` if a signal has arrived and the block is interruptible.
+
+        Waiting loops call this too, because Python discards the signal handler's exception if the
+        handler happens to run inside a finalizer.
+        """
         if self._has_arrived and self._is_interruptible:
             raise Interrupted
 
     @contextmanager
     def interruptible(self) -> Iterator[None]:
-        """Makes a signal raise `Interrupted`, also one that has been deferred."""
+        """Makes SIGINT and SIGTERM raise `Interrupted` in the block, even if they came earlier."""
         try:
             self._is_interruptible = True
             self.check()
@@ -144,7 +148,8 @@ def lock(session: CommandSession, args: tuple[str, ...], ttl: int) -> None:
                 "ETCD_LOCK_KEY": os.fsdecode(claim.key),
                 "ETCD_LOCK_REV": str(held.header.revision),
             }
-            # Signals stay deferred, or the next holder would start while the program runs.
+            # SIGINT and SIGTERM stay deferred while the program runs. Otherwise a signal would
+            # release the lock, and the next holder would start before the program has exited.
             failure = run_program(args[1:], variables)
             if not claim.is_valid:
                 click.echo("Warning: the lock was lost while the program ran", err=True)

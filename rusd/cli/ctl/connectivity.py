@@ -35,7 +35,8 @@ def dial(
     try:
         host, port = ("localhost", 0) if path else _split_host_port(target, 443 if secure else 80)
         if stream is None:
-            # As bytes, because encoding a host name loads Python's Unicode tables for IDNA.
+            # Pass an ASCII host name as bytes. For a str, the socket module would load the IDNA
+            # codec and its Unicode tables, which slows down a short command.
             name: Any = host.encode() if host.isascii() else host
             stream = socket.create_connection((name, port), timeout_s)
             stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -52,7 +53,8 @@ def dial(
             context.set_alpn_protocols([protocol])
             stream = context.wrap_socket(stream, server_hostname=host)
         return stream
-    except (OSError, OverflowError, ValueError) as error:  # also an invalid port or host
+    except (OSError, OverflowError, ValueError) as error:
+        # OverflowError and ValueError come from an invalid port or host name.
         if stream is not None:
             stream.close()
         raise EndpointUnreachableError(_describe_error(error, phase, target, secure)) from None
@@ -114,7 +116,8 @@ def _describe_error(error: Exception, phase: str, target: str, secure: bool) -> 
     if phase == "HTTP/2 preface" and isinstance(error, ConnectionError):
         port_advice = "check that this is the client port (2379), not the peer port (2380)"
         if secure:
-            # In TLS 1.3, a client certificate is rejected after the handshake.
+            # In TLS 1.3, the server rejects a client certificate only after the client's side of
+            # the handshake has succeeded. The client then sees just a closed connection.
             return (
                 "closed after the TLS handshake: is --cert missing, or not trusted by the member? "
                 f"Also {port_advice}"

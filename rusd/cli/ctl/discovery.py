@@ -18,7 +18,8 @@ def discover_endpoints(settings: GlobalFlags) -> tuple[str, ...]:
     if not settings.insecure_discovery:
         urls = tuple(each for each in urls if each.startswith("https:"))
     if not urls:
-        # etcdctl falls back to --endpoints here, by default localhost, which is surprising.
+        # etcdctl falls back to --endpoints here. That is localhost by default, so the command could
+        # reach another cluster than the intended one. Fail instead.
         qualifier = "" if settings.insecure_discovery else " with TLS"
         raise CommandError(f"no member{qualifier} in the SRV records of {domain}")
     return urls

@@ -50,7 +50,8 @@ def doctor(session: CommandSession, args: tuple[str, ...]) -> None:
     settings = session.settings
     user, password = resolve_credentials(settings)
     with ExitStack() as stack:
-        # Each endpoint gets its own login: they may not belong to the same cluster.
+        # Connect without logging in. `_fetch_members` logs in at each endpoint separately, because
+        # the endpoints may not belong to the same cluster.
         template = stack.enter_context(closing(connect_client(settings._replace(user=""))))
 
         def client_of(endpoint: str) -> CtlClient:
@@ -110,7 +111,8 @@ def _fetch_members(client: CtlClient, user: str, password: str) -> MembersRespon
         try:
             client.authenticate(user, password)
         except CtlRequestError:
-            # Learners and diverged members reject logins even if authentication is disabled.
+            # Learners and diverged members reject logins even if authentication is disabled. So try
+            # without a login, and report the login's error only if that fails too.
             with suppress(CtlRequestError):
                 return client.call(MEMBERS_METHOD, MembersRequest())
             raise
@@ -155,7 +157,9 @@ def _fetch_hashes(
         for member, status in statuses.items():
             if isinstance(status, str):
                 hashes[member] = status
-            elif status.header.member_id != member:  # a load balancer, or "localhost"
+            elif status.header.member_id != member:
+                # Another member responded, as happens if the advertised URL is a load balancer or
+                # "localhost". Its hash would say nothing about this member.
                 hashes[member] = "its client URL leads to another member"
             else:
                 revision = max(revision, status.header.revision)

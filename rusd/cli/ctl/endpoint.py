@@ -70,7 +70,8 @@ def call_each_endpoint(
     try:
         return list(threads.map(call_endpoint, endpoints))
     finally:
-        threads.shutdown(wait=False)  # Ctrl-C must not wait for a dead member
+        # Do not wait for the threads, or Ctrl-C would hang until a call to a dead member times out.
+        threads.shutdown(wait=False)
 
 
 @command("health", "", cluster_flag())
@@ -84,7 +85,8 @@ def health(session: CommandSession, args: tuple[str, ...], cluster: bool) -> Non
     except CommandError as failure:
         if failure.exit_code != ExitCode.BAD_CONNECTION:
             raise
-        results = [(0.0, failure.message)] * len(endpoints)  # the login has failed
+        # The login failed, so report every endpoint as unhealthy with the login's error.
+        results = [(0.0, failure.message)] * len(endpoints)
     for endpoint, result in zip(endpoints, results, strict=True):
         assert not isinstance(result, CtlRequestError)
         took, error = result
@@ -112,7 +114,9 @@ def health(session: CommandSession, args: tuple[str, ...], cluster: bool) -> Non
     if session.printer.name == "table" and any(row["took"] for row in rows):
         from rusd.cli.ctl.archive_status import fetch_archive_status
 
-        with suppress(CtlRequestError):  # etcd has no archive
+        # The archive's status is optional here. etcd rejects the request, because it has no
+        # archive.
+        with suppress(CtlRequestError):
             if (archive := fetch_archive_status(session)) is not None:
                 click.echo(f"archive {archive.summary()}\n", nl=False)
     if any("error" in row for row in rows):
@@ -127,9 +131,8 @@ def _check_health(client: CtlClient) -> tuple[float, str]:
     try:
         client.call(RANGE, rpc.RangeRequest(key=b"health"))
     except CtlRequestError as error:
-        if (
-            error.text != _PERMISSION_DENIED_ERROR
-        ):  # permission denied also proves that there is a quorum
+        # "Permission denied" counts as healthy, because it also proves that there is a quorum.
+        if error.text != _PERMISSION_DENIED_ERROR:
             return time.monotonic() - started_at, error.text
     took = time.monotonic() - started_at
     try:

@@ -11,7 +11,7 @@ from rusd.client.options import Options, check_scheme
 OUTPUT_FORMATS: Final = ("simple", "fields", "json", "protobuf", "table", "yaml")
 _VARIABLE_PREFIX: Final = "ETCDCTL_"
 FOREVER_S: Final = 365 * 24 * 3600.0
-"""Stands for no timeout."""
+"""A timeout of one year, which stands for no timeout."""
 
 GLOBAL_FLAGS: Final = (
     flag(
@@ -101,7 +101,8 @@ class GlobalFlags(NamedTuple):
         """
         settings = cls.with_defaults(**given_values(GLOBAL_FLAGS, command_line))
         for name in ("cert", "key", "cacert"):
-            # Safety: an unset shell variable must not turn off TLS.
+            # Safety: an empty value, as from an unset shell variable, must not silently turn off
+            # TLS.
             if command_line.get(name) == "":
                 raise bad_arguments_error(f"empty string is passed to --{name} option")
         try:
@@ -132,7 +133,8 @@ class GlobalFlags(NamedTuple):
             insecure_transport=self.insecure_transport,
             insecure_skip_tls_verify=self.insecure_skip_tls_verify,
             timeout=self.command_timeout,
-            # For etcdctl, 0 disables each of these three.
+            # In etcdctl, 0 disables each of the next three timeouts. The client needs positive
+            # values, so it gets the command timeout or `FOREVER_S` instead.
             dial_timeout=self.dial_timeout if self.dial_timeout > 0 else self.command_timeout,
             keepalive_time=self.keepalive_time if self.keepalive_time > 0 else FOREVER_S,
             keepalive_timeout=self.keepalive_timeout if self.keepalive_timeout > 0 else FOREVER_S,

@@ -15,7 +15,8 @@ from rusd.cli.ctl.session import CommandSession
 @command(
     "healthcheck",
     "",
-    # ETCDCTL_ENDPOINTS does not apply: another member's fault must not restart this container.
+    # This flag replaces the global --endpoints, so that ETCDCTL_ENDPOINTS is not checked. That
+    # variable may list other members, whose failure must not restart this container.
     CtlFlag(("--endpoint", "--endpoints"), LIST, "http://127.0.0.1:2379", "Client URLs to check."),
     flag("timeout", CtlFlagType("seconds", float), 5.0, "Seconds to wait for a response."),
     switch("allow-learner", "Count a learner as healthy, although it rejects writes."),
@@ -51,7 +52,8 @@ def _check(endpoint: str, settings: GlobalFlags, allow_learner: bool) -> None:
     if not healthy:
         text = body.decode(errors="replace").strip()
         raise CommandError(f"{endpoint} is unhealthy: status {status}, {text}")
-    # As in etcd, /health is true on a learner. Servers without this check respond with 404.
+    # As in etcd, /health is true on a learner, so a second check is needed. Only 503 counts as a
+    # failure, because servers that lack this check respond with 404.
     if not allow_learner and get("/readyz/non_learner")[0] == 503:
         raise CommandError(
             f"{endpoint} is unhealthy: the member is a learner, and rejects writes and "

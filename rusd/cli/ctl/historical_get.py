@@ -110,7 +110,9 @@ def keys_at(
         if not response.more:
             return result
         request.after_key = response.kvs[-1].key
-        request.at.revision = response.revision  # the archive may grow between pages
+        # Pin later pages to the first page's revision. The archive may grow between pages, and a
+        # time could then resolve to another revision.
+        request.at.revision = response.revision
 
 
 def diff_from_archive(

@@ -273,7 +273,8 @@ def _fetch_revisions(
         if not response.more:
             break
     archived = pb.ArchivedHistoryRequest(key=key, since=since, before=request.before)
-    more = since is not None and response.compact_revision > 0  # else nothing was compacted
+    # If the cluster was never compacted, it has the whole history, and the archive adds nothing.
+    more = since is not None and response.compact_revision > 0
     while more:
         response = call_archive(client, ARCHIVED_HISTORY_METHOD, archived)
         yield from response.revisions
@@ -324,7 +325,9 @@ def fetch_diff(
             except CtlRequestError as error:
                 if not is_history_unavailable(error):
                     raise
-                # Only the start of a diff may precede the first write, which Diff finds out.
+                # The member cannot resolve this time. For the start of the diff, still try the Diff
+                # RPC, which accepts a time before the first write. The end has no such fallback, so
+                # the diff must come from the archive.
                 if point is request.after:
                     yield from diff_from_archive(client, prefix, before, after)
                     return
@@ -334,7 +337,9 @@ def fetch_diff(
         except CtlRequestError as error:
             if not is_history_unavailable(error):
                 raise
-            if request.after_key:  # a compaction has come between two pages
+            # A compaction happened between two pages. Continue from the archive with the same two
+            # revisions as the earlier pages.
+            if request.after_key:
                 before = request.before
                 after = request.after
             yield from diff_from_archive(client, prefix, before, after, request.after_key)

@@ -91,7 +91,8 @@ def build_range_request(
     sort_order = _SORT_ORDERS[order.upper()]
     target = _SORT_TARGETS[sort_by.upper()]
     if target == rpc.RangeRequest.KEY and sort_order == rpc.RangeRequest.ASCEND:
-        sort_order = rpc.RangeRequest.NONE  # ranges are already sorted by key
+        # The server returns keys in ascending order anyway, so no explicit sort is needed.
+        sort_order = rpc.RangeRequest.NONE
     return rpc.RangeRequest(
         key=key,
         range_end=end,
@@ -159,10 +160,9 @@ def get(
         raise bad_arguments_error("print-value-only is only for `--write-out=simple`")
     printer = session.printer
     if at:
+        # These two modules are slow to import, and only --at needs them.
         from rusd.cli.ctl.historical_get import keys_at
-        from rusd.cli.ctl.time_spec import (
-            parse_time_spec,  # slow to import, and only --at needs them
-        )
+        from rusd.cli.ctl.time_spec import parse_time_spec
 
         unfiltered = rpc.RangeRequest(key=request.key, range_end=request.range_end)
         unfiltered.keys_only = request.keys_only

@@ -38,7 +38,8 @@ def list_members(session: CommandSession, args: tuple[str, ...], consistency: st
         raise CommandError(f'unknown consistency flag "{consistency}"', ExitCode.BAD_FEATURE)
     request = rpc.MemberListRequest(linearizable=consistency == "l")
     response = session.call(methods.MEMBER_LIST, request)
-    # Scripts parse etcdctl's columns, so only the table for people gets another one, when needed.
+    # Scripts parse etcdctl's columns. So the "Is Read Replica" column appears only in the `table`
+    # format, which is for people, and only if the cluster has a read replica.
     shows_replicas = session.printer.name == "table" and any(
         each.isReadReplica for each in response.members
     )
@@ -101,7 +102,8 @@ def add(session: CommandSession, args: tuple[str, ...], learner: bool, peer_urls
         url for each in response.members if not each.isLearner for url in each.clientURLs
     ]
     if client_urls and session.printer.name == "simple" and sys.stdout.isatty():
-        # Only on a terminal: scripts must get exactly etcdctl's output.
+        # Print the join command only on a terminal, because scripts must get exactly etcdctl's
+        # output.
         advertised = ",".join(response.member.peerURLs)
         click.echo(
             f"\nOn the new machine:\n\nrusd --name {quote(name)} --join {client_urls[0]} "

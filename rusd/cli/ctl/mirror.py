@@ -136,7 +136,9 @@ class _Mirror:
             request = rpc.RangeRequest(key=key, range_end=end, limit=_PAGE_SIZE, revision=revision)
             response = self._source.call(RANGE, request, FOREVER_S)
             revision = revision or response.header.revision
-            for each in response.kvs:  # one by one, because the destination's limits are unknown
+            # Write the keys one by one. A transaction of many could exceed the destination's limits
+            # on request size or operations, which are unknown.
+            for each in response.kvs:
                 self._destination.call(PUT, self._put_request(each), FOREVER_S)
                 self._write_count += 1
             if not response.more:

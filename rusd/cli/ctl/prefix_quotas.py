@@ -1,4 +1,7 @@
-"""`rusd quota`: sets, lists and deletes prefix quotas. Also the prefixes in `rusd doctor`."""
+"""`rusd quota`: sets, lists and deletes prefix quotas.
+
+The module also provides the findings and notes of `rusd doctor` about prefixes.
+"""
 
 import re
 import time
@@ -29,7 +32,10 @@ _LIST_METHOD: Final = Method(
 )
 _COUNT_POLL_S: Final = 0.2
 _PREVIEW_TIMEOUT_S: Final = 600.0
-"""Replaces the default of --command-timeout: counting takes about 2 s per million keys."""
+"""The timeout for counting the keys of a prefix, unless --command-timeout is given.
+
+Counting takes about 2 s per million keys.
+"""
 _WARNING_FULLNESS: Final = 0.8
 _UNIT_LETTERS: Final = "KMGT"
 _TITLES: Final = ("USED", "SIZE", "MAX SIZE", "KEYS", "MAX KEYS", "PREFIX")
@@ -104,7 +110,10 @@ def _describe(quota: pb.PrefixQuota | None) -> str:
 def _own_and_default(
     session: CommandSession, prefix: bytes
 ) -> tuple[pb.PrefixQuota | None, pb.PrefixQuota | None]:
-    """Returns a prefix's own quota, and the one that it gets without it as a parent's child."""
+    """Returns a prefix's own quota, and the one that its parent's --each-child quota gives it.
+
+    Each is None if there is no such quota. The second applies only while the first does not exist.
+    """
     own = default = None
     for status in session.call(_LIST_METHOD, pb.QuotaListRequest()).quotas:
         quota = status.quota
@@ -251,7 +260,9 @@ def check_prefix_quotas(client: CtlClient) -> Iterator[Finding]:
 
 def describe_largest_prefix(client: CtlClient) -> Iterator[str]:
     """Yields a `rusd doctor` note on what fills the database, if the user may read all keys."""
-    for depth in (2, 1):  # the first may give too many groups
+    # Group by two key levels if possible. The server rejects the request if that gives too many
+    # groups, and then one level is tried.
+    for depth in (2, 1):
         with suppress(CtlRequestError):
             request = UsageRequest(grouping=Grouping(depth=depth, limit=1))
             for each in client.call(USAGE_METHOD, request).groups:

@@ -78,7 +78,8 @@ class JsonPrinter(Printer):
     def print_response(self, response: Message, simple: SimpleFormatter) -> None:
         del simple
         document = _response_to_dict(response)
-        # jq would round the 64-bit numbers.
+        # With --hex, print the IDs as hexadecimal strings. As JSON numbers, these 64-bit values
+        # would be rounded by tools such as jq.
         if self.hexadecimal and isinstance(response, _MEMBER_RESPONSES):
             for name in ("cluster_id", "member_id"):
                 document["header"][name] = f"{document['header'][name]:x}"
@@ -129,12 +130,14 @@ class ProtobufPrinter(Printer):
         """
         del simple
         if type(response) in _LEASE_CONVERTERS:
-            # Every lease response has a header, which `Message` does not declare.
+            # The type check is silenced because every lease response has a header, although the
+            # base class `Message` does not declare one.
             response = response.header  # type: ignore[attr-defined]
         click.echo(response.SerializeToString(deterministic=True), nl=False)
 
     def print_watch_response(self, response: rpc.WatchResponse) -> None:
-        response.ClearField("watch_id")  # Go's client hides it
+        # etcdctl's output has no watch ID, because etcd's Go client does not expose it.
+        response.ClearField("watch_id")
         click.echo(response.SerializeToString(deterministic=True), nl=False)
 
     def print_endpoints(self, table: TextTable, rows: Sequence[Mapping[str, Any]]) -> None:
@@ -295,13 +298,15 @@ _GO_JSON_ESCAPES: Final = str.maketrans(
 
 def encode_go_json(value: Any) -> str:
     """Encodes a value as Go's JSON encoder does, with a trailing newline."""
-    import json  # only this format needs it
+    # Imported here because the default output format does not need it.
+    import json
 
     text = json.dumps(value, ensure_ascii=False, separators=(",", ":"), default=_base64)
     return text.translate(_GO_JSON_ESCAPES) + "\n"
 
 
-# For leases, etcd's client returns its own structures, whose fields have other names.
+# etcd's Go client returns its own structures for lease calls, whose JSON field names differ from
+# those of the protobuf messages. These functions reproduce that JSON.
 _LEASE_CONVERTERS: Final[dict[type[Message], Callable[[Any], dict[str, Any]]]] = {
     rpc.LeaseGrantResponse: lambda response: {
         **message_to_dict(response.header),

@@ -73,7 +73,8 @@ def restore(
             raise CommandError(
                 f"more than {_MAX_RESTORED_KEYS} keys differ: restore longer prefixes one by one"
             )
-    # Listing all leases would need permission to read the keys of other users.
+    # Look up each lease separately to find those that no longer exist. Listing all leases would
+    # need permission to read the keys of other users.
     expired = {
         lease
         for lease in {each.after.lease for each in differences} - {0}
@@ -117,7 +118,9 @@ def restore(
         status = f"{restored} of {_format_key_count(len(differences))}; the command can be repeated"
         try:
             is_applied = session.call(TXN, request).succeeded
-        except CtlRequestError as error:  # after a timeout, this transaction may still be applied
+        except CtlRequestError as error:
+            # The message says "at least", because a transaction that timed out may still be
+            # applied.
             raise CommandError(f"{error.text}\nrestored at least {status}") from None
         if not is_applied:
             raise CommandError(f"a key has changed meanwhile: restored {status}")
@@ -149,7 +152,8 @@ def _restore_op(difference: pb.Change) -> KeyRestoreOp:
         key=key,
         target=rpc.Compare.MOD,
         result=rpc.Compare.EQUAL,
-        mod_revision=difference.before.mod_revision,  # 0 if the key does not exist
+        # For a key that does not exist now, this is 0, which requires that it is still absent.
+        mod_revision=difference.before.mod_revision,
     )
     if not difference.HasField("after"):
         delete = rpc.DeleteRangeRequest(key=key)

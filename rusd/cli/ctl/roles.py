@@ -96,7 +96,8 @@ def _range_from_arguments(args: list[bytes], prefix: bool, from_key: bool) -> tu
     if prefix and from_key:
         raise bad_arguments_error("--from-key and --prefix flags are mutually exclusive")
     key = args[0]
-    if not key:  # etcdctl ignores the range end then
+    # With an empty key, etcdctl ignores any range end argument, so this command does too.
+    if not key:
         return b"\0", _OPEN_RANGE_END if prefix or from_key else b""
     if prefix or from_key:
         if len(args) > 1:

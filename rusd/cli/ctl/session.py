@@ -42,9 +42,12 @@ class CommandSession:
             self._client.close()
         if isinstance(error, CtlRequestError):
             raise CommandError(error.text) from None
-        if isinstance(error, UnicodeEncodeError):  # from a protobuf string, such as a user name
+        # protobuf raises this for a string field, such as a user name, that is not valid UTF-8.
+        if isinstance(error, UnicodeEncodeError):
             raise CommandError("an argument or the input is not valid UTF-8") from None
-        if isinstance(error, BrokenPipeError):  # as in `get --prefix "" | head`
+        # The reader of stdout has exited, as in `get --prefix "" | head`. Die of SIGPIPE without a
+        # message, as other Unix commands do.
+        if isinstance(error, BrokenPipeError):
             die_of(signal.SIGPIPE)
         if isinstance(error, OSError):
             raise CommandError(str(error)) from None
@@ -69,7 +72,9 @@ class CommandSession:
     def client(self) -> "CtlClient":
         """The authenticated client, created on first use. Raises `CommandError`."""
         if self._client is None:
-            _ = self.printer  # an unknown format must fail before the first request
+            # Create the printer first, so that an unknown --write-out format fails before any
+            # request can change the cluster.
+            _ = self.printer
             if self.settings.debug:
                 _print_global_flags(self.settings)
             self._client = connect_client(self.settings)
@@ -102,11 +107,14 @@ def resolve_credentials(settings: GlobalFlags, prompt: str = "Password: ") -> tu
 
 def connect_client(settings: GlobalFlags, prompt: str = "Password: ") -> "CtlClient":
     """Returns a new client, authenticated if the flags name a user. Raises `CommandError`."""
-    from rusd.cli.ctl.adapter import CtlClient  # `rusd healthcheck` must not load grpcio
+    # Imported here because the adapter loads grpcio, which `rusd healthcheck` must not load.
+    from rusd.cli.ctl.adapter import CtlClient
 
     user, password = resolve_credentials(settings, prompt)
     try:
-        for endpoint in settings.endpoints:  # also those that are not from the global flags
+        # The global flags were already checked, but endpoints can also come from elsewhere, such as
+        # the destination of `make-mirror`.
+        for endpoint in settings.endpoints:
             check_scheme(endpoint)
         client = CtlClient(settings)
     except (OSError, ValueError) as error:

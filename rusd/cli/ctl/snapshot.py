@@ -66,10 +66,13 @@ _SKIP_HASH_CHECK_FLAG: Final = switch(
 
 
 def _fence(session: CommandSession) -> None:
-    """Stops all changes to the cluster. The member responds once it has applied the fence, so its
-    next snapshot has every acknowledged write, even if it was lagging.
+    """Stops all changes to the cluster, by raising a CORRUPT alarm as a fence.
+
+    The member responds once it has applied the fence, so its next snapshot has every acknowledged
+    write, even if it was lagging.
     """
-    # Printed first, because a call that fails may still have had its effect.
+    # Print the warning before the call, because a call that fails may still have fenced the
+    # cluster.
     click.echo(
         "Fencing the cluster. It stays fenced if this command fails; see"
         " docs/migration/with-snapshot.md#return-to-etcd.",
@@ -105,7 +108,9 @@ def save(session: CommandSession, args: tuple[str, ...], fence: bool) -> None:
     path = Path(args[0])
 
     def responses() -> Iterator[SnapshotResponse]:
-        if fence:  # only now that the file is open
+        # This generator starts only after `download` has opened the file. So an unwritable path
+        # fails before the cluster is fenced.
+        if fence:
             _fence(session)
         yield from session.client.stream(SNAPSHOT, SnapshotRequest(), timeout_s)
 
@@ -117,7 +122,8 @@ def save(session: CommandSession, args: tuple[str, ...], fence: bool) -> None:
         except (CtlRequestError, DigestError, OSError) as error:
             raise CommandError(str(error), ExitCode.INTERRUPTED) from None
         except CommandError as error:
-            if error.exit_code == ExitCode.BAD_CONNECTION:  # the login has failed
+            # The login failed. `snapshot save` gives that the same exit code as a failed download.
+            if error.exit_code == ExitCode.BAD_CONNECTION:
                 raise CommandError(error.message, ExitCode.INTERRUPTED) from None
             raise
     click.echo(f"Snapshot saved at {args[0]}", err=is_stream(path))
@@ -258,7 +264,8 @@ def new_member_identity(**flags: str) -> "MemberIdentity":
 
     try:
         config = load([f"--{each.replace('_', '-')}={text}" for each, text in flags.items()], {})
-        # As in etcdutl, and unlike a member's, the default does not follow --name.
+        # `load` makes the default --initial-cluster follow --name, as it does for a starting
+        # member. etcdutl does not, so take the flag's value literally.
         config = config._replace(initial_cluster=parse_initial_cluster(flags["initial_cluster"]))
         check_bootstrap(config)
     except ConfigError as error:
@@ -331,7 +338,8 @@ def progress_bar(label: str, size: int) -> "Iterator[ProgressCallback]":
         return
     with progressbar(length=size, label=label, file=sys.stderr) as bar:
         yield bar.update
-        bar.update(size - bar.pos)  # sizes are estimates, so complete the bar
+        # `size` is only an estimate, so fill the rest of the bar when the work has finished.
+        bar.update(size - bar.pos)
 
 
 def _with_progress(

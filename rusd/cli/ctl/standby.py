@@ -92,7 +92,9 @@ def status(session: CommandSession, args: tuple[str, ...]) -> None:
 def _call(
     session: CommandSession, method: Method[Request, pb.PlanResponse], request: Request
 ) -> pb.PlanResponse:
-    session.call(STATUS, pb.StatusRequest())  # an unreachable member must not get the long timeout
+    # First check with the normal timeout that the member responds. Otherwise an unreachable member
+    # would make the command wait for the whole of the long timeout below.
+    session.call(STATUS, pb.StatusRequest())
     settings = session.settings
     timeout_s = settings.command_timeout if settings.command_timeout_given else _CHECKS_TIMEOUT_S
     return session.client.call(method, request, timeout_s)
@@ -166,7 +168,8 @@ def promote(
     if _confirm_plan(_call(session, PROMOTE, request), dry_run, yes):
         request.dry_run = False
         if not force:
-            # Printed first, so that no signal and no lost connection can suppress it.
+            # Print the advice before the promotion starts, so that the operator has it even if a
+            # signal or a lost connection ends this command.
             click.echo(_INTERRUPTION_ADVICE, err=True)
         click.echo(_call(session, PROMOTE, request).result)
 
@@ -184,7 +187,8 @@ def follow(session: CommandSession, args: tuple[str, ...]) -> None:
 
     The cluster at the URLs must have the same data at this standby's revision.
     """
-    if len(args) != 1 or "" in args[0].split(","):  # an empty URL would mean localhost
+    # Reject an empty URL in the list, because it would mean localhost.
+    if len(args) != 1 or "" in args[0].split(","):
         raise bad_arguments_error("standby follow expects the other cluster's client URLs")
     remote = pb.Remote(endpoints=args[0].split(","))
     click.echo(_call(session, FOLLOW, pb.FollowRequest(remote=remote)).result)

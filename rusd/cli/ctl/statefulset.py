@@ -18,12 +18,18 @@ from rusd.cli.server import serve
 from rusd.storage.restore_staging import discard_interrupted_restore, is_unused_volume
 
 _UNCHANGED_TIMEOUT_S: Final = 10.0
-"""How long `scale` tries if the number of replicas stays the same, and a failure is no error."""
+"""How long `scale` tries if the number of replicas stays the same.
+
+An unreachable cluster is not an error in that case.
+"""
 _READY_TIMEOUT_S: Final = 5.0
 
 
 def _or_from_environment(option: CtlFlag) -> CtlFlag:
-    """Gives a flag the variable RUSD_NAME, which Kubernetes can omit if its source is missing."""
+    """Lets a flag also be set through the environment variable `RUSD_<flag name>`.
+
+    Kubernetes can omit a variable whose source is missing, which it cannot do for an argument.
+    """
     option.envvar = f"RUSD_{option.name.upper()}"
     option.show_envvar = True
     return option
@@ -95,7 +101,8 @@ def scale(
     except scaling.ScalingError as error:
         is_unreachable = isinstance(error, scaling.ClusterUnreachableError)
         is_listening = is_unreachable and any(map(_accepts_connections, options.endpoints))
-        # Without a current size, this is a first installation, before which nothing may listen.
+        # Without --current-replicas, this is the chart's first installation. A server that already
+        # listens behind the Service was therefore installed by something else.
         if is_listening and not current_replicas:
             raise CommandError(
                 "the Service has a server that this chart did not install, and that cannot be "
@@ -147,7 +154,8 @@ def _diagnose(
 def _accepts_connections(endpoint: str) -> bool:
     parts = urlsplit(f"//{endpoint.rpartition('://')[2]}")
     with (
-        suppress(OSError, ValueError),  # an invalid port
+        # `parts.port` raises ValueError if the endpoint's port is invalid.
+        suppress(OSError, ValueError),
         socket.create_connection((parts.hostname, parts.port or 0), _READY_TIMEOUT_S),
     ):
         return True

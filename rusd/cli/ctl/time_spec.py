@@ -38,7 +38,8 @@ def _parse_time(text: str, now: datetime) -> datetime:
     if parsed is not None:
         return parsed
     date_prefixes = (f"{now + timedelta(days=each):%Y-%m-%d}T" for each in (1, 0, -1))
-    # Includes tomorrow, which may have begun in the time zone that the text names.
+    # Complete the text with a year or a date, newest first. The dates include tomorrow, which may
+    # already have begun in the time zone that the text names.
     for prefix in (f"{now.year}-", f"{now.year - 1}-", *date_prefixes):
         parsed = _parse_iso_time(prefix + text)
         if parsed is not None and parsed <= now:

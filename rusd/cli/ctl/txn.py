@@ -19,7 +19,7 @@ from rusd.config.go_literals import parse_int, quote, unquote
 from rusd.pb import rpc_pb2 as rpc
 
 _WORD_PATTERN: Final = re.compile(r""""(?:\\.|[^"\\])*"|'[^']*'|[^'"\t\n\f\r ][^\t\n\f\r ]*""")
-"""Only ASCII white space separates words."""
+"""Matches one word of a request line, quoted or not. Only ASCII white space separates words."""
 _QUOTED: Final = r'("(?:\\.|[^"\\])*"|`[^`]*`)'
 _COMPARE_PATTERN: Final = re.compile(rf"([^(]*)\((?:\s*{_QUOTED}(?:\)\s+(\S+)(?:\s+{_QUOTED})?)?)?")
 """Matches as much of `target("key") operator "value"` as there is."""
@@ -168,7 +168,9 @@ def txn(session: CommandSession, args: tuple[str, ...], interactive: bool) -> No
     """
     if args:
         raise bad_arguments_error("txn command does not accept argument")
-    _ = session.client  # a password comes first in the input
+    # Connect before reading the transaction. If a password is read from stdin, it is on the first
+    # line.
+    _ = session.client
     txn_request = rpc.TxnRequest()
     txn_request.compare.extend(map(parse_compare, _read_section(interactive, "compares:")))
     txn_request.success.extend(

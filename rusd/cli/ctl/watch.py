@@ -75,7 +75,8 @@ def build_watch_request(
     if prefix and len(args) == 2:
         raise bad_arguments_error("`range_end` and `--prefix` are mutually exclusive")
     key, *ends = as_bytes(args)
-    end = ends[0] if len(ends) == 1 else b""  # etcdctl ignores two or more
+    # etcdctl uses a range end only if exactly one follows the key, and ignores two or more.
+    end = ends[0] if len(ends) == 1 else b""
     return rpc.WatchCreateRequest(
         key=(key or b"\0") if prefix else key,
         range_end=prefix_end(key) if prefix else end,
@@ -179,7 +180,10 @@ def _run_interactive(session: CommandSession) -> None:
     input_ended = threading.Event()
 
     def follow(watcher: CtlWatch, program: list[str]) -> None:
-        """A failure stops the process, although its main thread is reading stdin."""
+        """Prints one watch's events on a background thread, and exits the process on a failure.
+
+        It uses `os._exit`, because the main thread is blocked reading stdin.
+        """
         try:
             _print_events(session, watcher, program)
         except BrokenPipeError:
