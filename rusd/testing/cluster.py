@@ -40,6 +40,7 @@ class Cluster(ProcessCluster[Member]):
         """Returns a new `rusd.client.Client` with all members as its endpoints. Use it in a `with`
         statement, which closes it.
         """
-        from rusd.client import Client  # pytest loads this module in every session
+        # Imported here because pytest loads this module in every session, even one without rusd.
+        from rusd.client import Client
 
         return Client(self.client_urls, **options)

@@ -30,7 +30,8 @@ from typing import Final, NoReturn
 
 LOG_FILE_NAME: Final = "log"
 """The name of the log file in a member's directory."""
-_PR_SET_PDEATHSIG: Final = 1  # <linux/prctl.h>
+# The `prctl` option that signals a process when its parent exits, from <linux/prctl.h>.
+_PR_SET_PDEATHSIG: Final = 1
 _PARENT_POLL_INTERVAL_S: Final = 0.3
 
 Command = Callable[[list[str]], NoReturn]
@@ -50,7 +51,8 @@ def main(client_pid: int, command: Command = _run_member) -> None:
     """
     if os.getppid() != client_pid:
         return
-    # These imports are slow, and forked members inherit them.
+    # Import the server's modules once, here. They are slow to load, and each forked member inherits
+    # them.
     import rusd.server.run
     import rusd.server.start  # noqa: F401
     from rusd.extensions import EXTENSIONS
@@ -62,11 +64,13 @@ def main(client_pid: int, command: Command = _run_member) -> None:
     directories: list[str] = []
     members: set[int] = set()
     try:
-        with suppress(BrokenPipeError):  # the client exited before it read a response
+        # The pipe breaks if the client exits before it has read a response, which is a normal end.
+        with suppress(BrokenPipeError):
             _serve(client_pid, command, directories, members)
     finally:
         for pid in members:
-            os.kill(pid, signal.SIGKILL)  # not reaped yet, so no other process has this pid
+            # The member has not been reaped yet, so its PID cannot belong to another process.
+            os.kill(pid, signal.SIGKILL)
             os.waitpid(pid, 0)
         for directory in directories:
             shutil.rmtree(directory, ignore_errors=True)
@@ -80,7 +84,8 @@ def _serve(client_pid: int, command: Command, directories: list[str], members: s
     events.register(0, select.POLLIN)
     received = b""
     while True:
-        # Another process may keep stdin open after the client has exited.
+        # Poll the parent's PID as well as stdin. Another process may have inherited the pipe, so
+        # the client's exit does not always cause an end of file.
         while not events.poll(_PARENT_POLL_INTERVAL_S * 1000):
             if os.getppid() != client_pid:
                 return

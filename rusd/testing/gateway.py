@@ -12,7 +12,8 @@ class Gateway:
     """A connection to one member's JSON gateway, for use in a `with` statement."""
 
     def __init__(self, host: str, port: int, seconds: float) -> None:
-        import http.client  # the plugin is also loaded in sessions that do not need it
+        # Imported here because pytest loads this module in every session, even one without rusd.
+        import http.client
 
         self._http_error = http.client.HTTPException
         self._connection = http.client.HTTPConnection(host, port, timeout=seconds)
@@ -43,7 +44,8 @@ class Gateway:
         """Deletes all keys and leases. Returns whether the member is now empty: users, roles and
         alarms are not deleted, so the result is False if it has any.
         """
-        self.call("kv/deleterange", key="AA==", range_end="AA==")  # all keys from b"\0" on
+        # "AA==" is b"\0" in base64. As both the key and the range end, it selects all keys.
+        self.call("kv/deleterange", key="AA==", range_end="AA==")
         for lease in self.call("lease/leases").get("leases", ()):
             self.call("lease/revoke", ID=lease["ID"])
         return not (

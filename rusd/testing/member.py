@@ -114,7 +114,8 @@ class Member(MemberProcess):
         """Returns a new `rusd.client.Client` with this member as its endpoint. Use it in a `with`
         statement, which closes it.
         """
-        from rusd.client import Client  # pytest loads this module in every session
+        # Imported here because pytest loads this module in every session, even one without rusd.
+        from rusd.client import Client
 
         return Client(self.client_urls, **options)
 
@@ -127,7 +128,8 @@ class Member(MemberProcess):
         return [
             *self._identity_flags(),
             *("--initial-cluster-state", self.initial_cluster_state),
-            # A test's ports are new, so no existing cluster can have this member.
+            # With this flag, a single member starts without waiting to be contacted by an existing
+            # cluster. A test's ports are new, so no such cluster can exist.
             *(() if "," in self.initial_cluster else ("--initial-cluster-bootstrap=quorum",)),
             *(() if self.fsync else ("--unsafe-no-fsync",)),
             *self.flags,

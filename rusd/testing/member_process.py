@@ -128,7 +128,9 @@ class MemberProcess:
     def close(self) -> None:
         """Kills the process, if there is one."""
         if self._process is not None:
-            self._process.send_signal(signal.SIGKILL)  # harmless if it has exited: not reaped yet
+            # This is harmless if the process has already exited. It has not been waited for, so the
+            # signal cannot reach another process with the same PID.
+            self._process.send_signal(signal.SIGKILL)
             self.wait_exit()
 
     def _identity_flags(self) -> list[str]:

@@ -54,7 +54,8 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 def rusd_server(request: pytest.FixtureRequest) -> Iterator[Member]:
     """A dedicated member for one test, which may stop, kill and restart it."""
     flags, options = _marker_arguments(request)
-    options.pop("size", None)  # a module's marker may also apply to clusters
+    # Ignore `size`: a marker on the whole module may set it for the tests that use a cluster.
+    options.pop("size", None)
     with server(*flags, **options) as member:
         yield member
 
@@ -103,14 +104,17 @@ def rusd_async_client(request: pytest.FixtureRequest) -> Iterator["AsyncClient"]
     """Like `rusd_client`, but an `AsyncClient`. It uses the event loop of its first call, so it
     works with pytest-asyncio, AnyIO's plugin and `asyncio.run`.
     """
-    from rusd.client import AsyncClient  # pytest loads this module in every session
+    # Imported here because pytest loads this module in every session, even one without rusd.
+    from rusd.client import AsyncClient
     from rusd.client.asyncio_runtime import AsyncioRuntime
 
     client = AsyncClient(_client_target(request).client_urls)
     runtime = client._transport.runtime
     assert isinstance(runtime, AsyncioRuntime)
     yield client
-    if runtime.loop is not None and not runtime.loop.is_closed():  # else its tasks were cancelled
+    # Close the client only if its event loop still exists. If the loop has closed, the client's
+    # tasks were already cancelled.
+    if runtime.loop is not None and not runtime.loop.is_closed():
         runtime.loop.run_until_complete(client.close())
 
 
@@ -118,7 +122,9 @@ def _client_target(request: pytest.FixtureRequest) -> Cluster | Member:
     used = [name for name in ("rusd_cluster", "rusd_shared_server") if name in request.fixturenames]
     name = used[0] if used else "rusd_server"
     target: Cluster | Member = request.getfixturevalue(name)
-    request.node.funcargs.setdefault(name, target)  # so that a failed test's report has its log
+    # `getfixturevalue` does not add the fixture to `funcargs`, where the report of a failed test
+    # looks for the members whose logs it shows.
+    request.node.funcargs.setdefault(name, target)
     return target
 
 

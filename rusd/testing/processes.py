@@ -54,7 +54,9 @@ class ForkedProcess:
         the fork server is polled instead.
         """
         if hasattr(os, "pidfd_open"):
-            self._pidfd = os.pidfd_open(self.pid)  # safe: the PID is not reaped before `wait`
+            # The PID cannot have been reused, because the fork server reaps the member only when
+            # this object asks it to.
+            self._pidfd = os.pidfd_open(self.pid)
 
     def wait_ready(self, seconds: float) -> None:
         """Waits up to `seconds` for the member to report that it is ready. Raises NotReadyError if
@@ -127,7 +129,8 @@ def _notify_address(directory: Path) -> str:
     """Returns a NOTIFY_SOCKET address for a member: an abstract name on Linux, and a path
     elsewhere.
     """
-    if hasattr(os, "pidfd_open"):  # Linux
+    # Only Linux has `pidfd_open`, so this tests for Linux, which has abstract socket names.
+    if hasattr(os, "pidfd_open"):
         return f"@rusd-testing-{os.getpid()}-{secrets.token_hex(8)}"
     path = directory / "notify"
     path.unlink(missing_ok=True)
@@ -207,7 +210,9 @@ class ForkServer:
             env=variables,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
-            start_new_session=True,  # Ctrl-C must reach only the tests, which stop their members
+            # In its own session, the fork server does not get the terminal's Ctrl-C. Only the tests
+            # get it, and they stop their members in order.
+            start_new_session=True,
         )
         self._base_directory: Path | None = None
         self._was_used = False
@@ -227,9 +232,13 @@ class ForkServer:
 
     def _close(self) -> None:
         if self.client_pid == os.getpid():
-            with self._lock, self._process:  # closes stdin, so the server exits, and waits for it
+            # Leaving the `Popen` context closes the fork server's stdin, which makes it exit, and
+            # then waits for it.
+            with self._lock, self._process:
                 if not self._was_used:
-                    self._process.terminate()  # may still be importing; nothing to clean up
+                    # An unused fork server has nothing to clean up, and may still be importing
+                    # rusd. Terminate it instead of waiting for that.
+                    self._process.terminate()
 
     def _request_locked(self, *request: object) -> list[Any]:
         assert self._process.stdin is not None
