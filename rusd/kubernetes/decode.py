@@ -22,7 +22,7 @@ _FIELDS_JSON: Final = Path(__file__).with_name("fields.json").read_bytes()
 because an upgrade may replace the file, and parsed on first use.
 """
 _PROTOBUF_MAGIC: Final = b"k8s\0"
-# protobuf's wire types
+# The wire types of the protobuf encoding that this decoder distinguishes.
 _WIRE_TYPE_VARINT = 0
 _WIRE_TYPE_BYTES = 2
 _WIRE_TYPE_GROUP = 3

@@ -11,7 +11,8 @@ _SERVER_METADATA_FIELDS: Final = (
     "deletionGracePeriodSeconds",
     "managedFields",
     "selfLink",
-    "ownerReferences",  # these refer to objects by UID
+    # Owner references name their owners by UID, and a recreated owner has a new UID.
+    "ownerReferences",
 )
 _CONTROLLER_ANNOTATIONS: Final = (
     "kubectl.kubernetes.io/last-applied-configuration",
@@ -60,7 +61,9 @@ def to_manifest(stored: dict[str, Any]) -> dict[str, Any] | None:
     result = {**stored, "metadata": metadata}
     result.pop("status", None)
     spec = result["spec"] = dict(stored.get("spec") or {})
-    if kind != "Service" or spec.get("clusterIP") != "None":  # keep a Service headless
+    # Remove the fields that the cluster assigns. A headless Service keeps its `clusterIP: None`,
+    # because it would otherwise be recreated with an IP address.
+    if kind != "Service" or spec.get("clusterIP") != "None":
         for name in _ASSIGNED_SPEC_FIELDS.get(str(kind), ()):
             spec.pop(name, None)
     if kind == "Job" and not spec.get("manualSelector"):
