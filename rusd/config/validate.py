@@ -17,6 +17,8 @@ from rusd.runtime.resolver import look_up_host
 _TLS_VERSIONS: Final = ("TLS1.2", "TLS1.3")
 _LOG_STREAMS: Final = frozenset(("default", "stderr", "stdout", "systemd/journal"))
 _MAX_SAMPLING_RATE: Final = 1_000_000
+_MAX_ELECTION_TIMEOUT_MS: Final = 50_000
+"""The highest --election-timeout that etcd accepts."""
 
 _MIN_MEMORY_LIMIT_BYTES: Final = 64 << 20
 """The lowest valid --memory-limit, which is about what an idle member uses.
@@ -155,9 +157,10 @@ def _check_timing(config: Config) -> None:
             f"--election-timeout[{election}ms] should be at least as 5 times as "
             f"--heartbeat-interval[{heartbeat}ms]"
         )
-    if election > 50_000:
+    if election > _MAX_ELECTION_TIMEOUT_MS:
         raise ConfigError(
-            f"--election-timeout[{election}ms] is too long, and should be set less than 50000ms"
+            f"--election-timeout[{election}ms] is too long, and should be set less than "
+            f"{_MAX_ELECTION_TIMEOUT_MS}ms"
         )
     if config.compact_hash_check_time == 0:
         raise ConfigError("--compact-hash-check-time must be >0 (set to 0s)")

@@ -51,6 +51,11 @@ _MAX_SHUTDOWN_DELAY_S: Final = 5.0
 is short because Docker kills a container ten seconds after asking it to stop.
 """
 _SHUTDOWN_POLL_INTERVAL_S: Final = 0.1
+_TICKS_LEFT_AFTER_ADVANCE: Final = 2
+"""The ticks of the election timeout that --initial-election-tick-advance does not skip.
+
+They give an existing leader's heartbeat time to arrive before this member starts an election.
+"""
 
 
 class Consensus:
@@ -333,7 +338,7 @@ class Consensus:
         if replica.raw.conf_state.voters == (replica.id,):
             await replica.lead_if_only_voter()
         elif config.initial_election_tick_advance:
-            replica.advance_ticks(_election_ticks(config) - 2)
+            replica.advance_ticks(_election_ticks(config) - _TICKS_LEFT_AFTER_ADVANCE)
         replica.run()
         urls = [url.text for url in config.advertise_client_urls]
         await publish_member_attributes(self.proposer, replica, membership, config.name, urls)

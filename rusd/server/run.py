@@ -51,6 +51,14 @@ _SLOW_STARTUP_S: Final = 1.0
 """If opening the member takes longer than this many seconds, the metrics listeners open early so
 that health checks can report that it is starting.
 """
+_GC_THRESHOLD_OBJECTS: Final = 50_000
+"""The number of new, surviving objects that triggers a collection of the youngest generation.
+
+It is far above Python's default, so that the objects of a batch of requests are usually freed by
+reference counting before the collector scans them.
+"""
+_GC_NEVER_COLLECTIONS: Final = 1 << 30
+"""A threshold for the older generations that is too high ever to be reached."""
 
 
 def run(
@@ -395,7 +403,7 @@ def _tune_garbage_collector() -> None:
     """
     gc.collect()
     gc.freeze()
-    gc.set_threshold(50_000, 1 << 30)
+    gc.set_threshold(_GC_THRESHOLD_OBJECTS, _GC_NEVER_COLLECTIONS)
 
 
 def _shorten_gil_switch_interval() -> None:

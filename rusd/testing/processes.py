@@ -7,6 +7,7 @@ import json
 import os
 import secrets
 import select
+import signal
 import socket
 import subprocess
 import sys
@@ -23,6 +24,8 @@ from rusd.testing.forkserver import LOG_FILE_NAME
 _READY_LINE: Final = b"ready to serve client requests"
 _POLL_INTERVAL_S: Final = 0.02
 _KILL_TIMEOUT_S: Final = 10.0
+_MAX_QUOTED_LOG_CHARS: Final = 4000
+"""How much of the end of a member's log a NotReadyError quotes, to show why it did not start."""
 _FORK_SERVER_PROGRAM: Final = "from rusd.testing.forkserver import main; main({})"
 
 
@@ -73,7 +76,7 @@ class ForkedProcess:
                 raise _not_ready_error(f"exited with status {status}", self.log)
             if self._is_ready:
                 return
-        self.send_signal(9)
+        self.send_signal(signal.SIGKILL)
         self.wait(_KILL_TIMEOUT_S)
         raise _not_ready_error(f"was not ready within {seconds} s", self.log)
 
@@ -187,7 +190,7 @@ class ExternalProcess(subprocess.Popen[bytes]):
 
 def _not_ready_error(reason: str, log: Path) -> NotReadyError:
     with suppress(OSError):
-        reason += f"; its log:\n{log.read_text(errors='replace')[-4000:]}"
+        reason += f"; its log:\n{log.read_text(errors='replace')[-_MAX_QUOTED_LOG_CHARS:]}"
     return NotReadyError(f"the member {reason}")
 
 
