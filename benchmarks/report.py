@@ -23,7 +23,13 @@ from benchmarks.goals import (
 )
 from benchmarks.request_costs import ShapesRun
 from benchmarks.results import SECTIONS, SectionRun, load_runs
-from benchmarks.tables import COMPARISON_HEADINGS, RecordedRow, comparison_table, markdown_table
+from benchmarks.tables import (
+    COMPARISON_HEADINGS,
+    Outcome,
+    RecordedRow,
+    comparison_table,
+    markdown_table,
+)
 
 _PAGES: Final = (
     "README.md",
@@ -45,18 +51,20 @@ _HIGHLIGHTS: Final = {
     "memory-1m": "Memory of a member with 1,000,000 keys",
 }
 """The rows of the chart, with titles that need no context."""
-_README_ROWS: Final = {
-    "everyday-mix-200-cpu": "Kubernetes' mix of requests at 200/s: CPU time per request",
-    "everyday-mix-200-p50": "Kubernetes' mix at 200/s: median latency",
-    "everyday-get-200-p50": "Linearizable gets at 200/s: median latency",
-    "everyday-keep-alive-300-p50": "Lease keep-alives at 300/s: median latency",
-    "everyday-mix-saturated-rate": "Kubernetes' mix, saturated",
-    "everyday-update-saturated-rate": "Updates with three watchers, saturated",
-    "everyday-get-saturated-rate": "Linearizable gets, saturated",
+_README_CANDIDATES: Final = {
+    "everyday-mix-saturated-rate": "Kubernetes' mix of reads and writes, at full load",
+    "everyday-get-saturated-rate": "Reads of one key, at full load",
+    "everyday-mix-200-p50": "Kubernetes' mix at 200 requests per second: median latency",
+    "everyday-keep-alive-300-p50": "Lease renewals at 300 per second: median latency",
+    "everyday-update-200-p50": "Updates at 200 per second: median latency",
+    "everyday-update-1000-p50": "Updates at 1,000 per second: median latency",
+    "everyday-get-200-p50": "Reads of one key at 200 per second: median latency",
+    "everyday-keep-alive-300-p99": "Lease renewals at 300 per second: p99 latency",
 }
-"""They are all in one section, and so from one run."""
-_README_OTHER_ROWS: Final = {name: _HIGHLIGHTS[name] for name in ("failover", "memory-1m")}
-"""They are in another section, without TLS or the Go client."""
+"""The rows from which the README's table is chosen, in order of preference. They are all in one
+section, so the README can state their conditions in one sentence.
+"""
+_README_ROW_COUNT: Final = 4
 _NOT_IN_OPERATION: Final = ("ctl-put", "start-empty")
 """The rows that do not measure a serving member."""
 _SMALL_DEFICIT_RATIO: Final = 0.9
@@ -65,7 +73,7 @@ _SMALL_DEFICIT_RATIO: Final = 0.9
 def _deficits(rows: Mapping[str, RecordedRow]) -> dict[str, float]:
     """Returns the ratio of each row in which etcd is ahead, the largest difference first."""
     ratios = sorted((each.ratio, name) for name, each in rows.items() if each.ratio is not None)
-    return {name: ratio for ratio, name in ratios if ratio < 1 and not rows[name].is_level}
+    return {name: ratio for ratio, name in ratios if rows[name].outcome is Outcome.LOSS}
 
 
 def _worst_in_operation(rows: Mapping[str, RecordedRow]) -> str | None:
@@ -89,11 +97,22 @@ def _retitled(rows: Mapping[str, RecordedRow], titles: Mapping[str, str]) -> lis
     ]
 
 
-def _deficit_count(rows: Mapping[str, RecordedRow]) -> str:
+def _readme_rows(rows: Mapping[str, RecordedRow]) -> list[RecordedRow]:
+    """Returns the first win, tie and loss among the candidates, and fills the table with the first
+    of the others. A fixed selection could show only wins after the next measurement.
+    """
+    candidates = _retitled(rows, _README_CANDIDATES)
+    outcomes = [each.outcome for each in candidates]
+    firsts = [outcomes.index(outcome) for outcome in Outcome if outcome in outcomes]
+    others = [index for index in range(len(candidates)) if index not in firsts]
+    return [candidates[index] for index in sorted((firsts + others)[:_README_ROW_COUNT])]
+
+
+def _deficit_count(rows: Mapping[str, RecordedRow], tie_word: str = "level") -> str:
     compared = sum(each.ratio is not None for each in rows.values())
     level = sum(each.is_level for each in rows.values())
     text = f"etcd is ahead in {len(_deficits(rows))} of the {compared} workloads compared"
-    text += f", and {level} are level."
+    text += f", and {level} are {tie_word}."
     if failed := sum(name in each.run.figures.rusd_failures for name, each in rows.items()):
         text += f" **rusd failed {failed} of the workloads.**"
     if worst := _worst_in_operation(rows):
@@ -189,9 +208,9 @@ def write_documentation(root: Path) -> None:
         name: comparison_table([rows[row.name] for row in table if row.name in rows])
         for name, table in _TABLES.items()
     }
-    readme = [comparison_table(_retitled(rows, x)) for x in (_README_ROWS, _README_OTHER_ROWS)]
+    readme_table = comparison_table(_readme_rows(rows), in_words=True)
     parts |= {
-        "readme": "\n\n".join([*readme, _deficit_count(rows)]),
+        "readme": f"{readme_table}\n\n{_deficit_count(rows, tie_word='ties')}",
         "deficits": f"{_deficit_count(rows)} {_shapes_summary(shapes)}\n\n{_deficit_table(rows)}",
         "break-even": _break_even_table(runs.get("fleet")),
         "machine": _machine_table(runs.values()),

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from enum import Enum, auto
 from statistics import mode
 from typing import Final
 
@@ -9,6 +10,14 @@ from benchmarks.goals import BenchmarkRow
 from benchmarks.results import BenchmarkResults, SectionRun
 
 COMPARISON_HEADINGS: Final = ("workload", "etcd", "rusd", "ratio (range of rounds)")
+
+
+class Outcome(Enum):
+    """The result of a comparison with etcd, from rusd's side."""
+
+    WIN = auto()
+    TIE = auto()
+    LOSS = auto()
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +55,15 @@ class RecordedRow:
         return bool(ratios) and ratios[0] <= 1 <= ratios[-1]
 
     @property
+    def outcome(self) -> Outcome | None:
+        """Whether rusd won, tied or lost. None unless both servers have a result."""
+        if self.ratio is None:
+            return None
+        if self.is_level:
+            return Outcome.TIE
+        return Outcome.LOSS if self.ratio < 1 else Outcome.WIN
+
+    @property
     def origin(self) -> str:
         """A sentence that says when, at which commit and on what this row was measured."""
         if later := self.run.updates.get(self.row.name):
@@ -67,6 +85,17 @@ class RecordedRow:
         if len(ratios := self.round_ratios) > 1:
             ratio += f" ({ratios[0]:.2f} to {ratios[-1]:.2f}){', level' if self.is_level else ''}"
         return self.cell("etcd"), self.cell("rusd"), ratio
+
+    def cells_in_words(self) -> tuple[str, str, str]:
+        """Like `cells`, but says which server is faster. The row must measure a rate or a time."""
+        verdict = ""
+        if self.outcome is Outcome.TIE:
+            verdict = "a tie"
+        elif self.ratio:
+            winner = "rusd" if self.outcome is Outcome.WIN else "etcd"
+            factor = max(self.ratio, 1 / self.ratio)
+            verdict = f"{winner} is {factor:.{2 if factor < 1.1 else 1}f} times as fast"
+        return self.cell("etcd"), self.cell("rusd"), verdict
 
     def caveats(self) -> list[str]:
         """Returns a sentence for each failure, and for each reason to doubt the figures."""
@@ -104,8 +133,11 @@ def markdown_table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> st
     return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
 
 
-def comparison_table(rows: Sequence[RecordedRow]) -> str:
-    """Returns a table with a caption. A row with a caveat or another origin gets a footnote."""
+def comparison_table(rows: Sequence[RecordedRow], *, in_words: bool = False) -> str:
+    """Returns a table with a caption. A row with a caveat or another origin gets a footnote.
+
+    With `in_words`, the last column names the faster server instead of giving the ratios.
+    """
     if not rows:
         return "No run is recorded."
     caption = mode(each.origin for each in rows)
@@ -115,9 +147,11 @@ def comparison_table(rows: Sequence[RecordedRow]) -> str:
         notes = [note for note in (each.origin, *each.caveats()) if note != caption]
         numbers = sorted(footnotes.setdefault(note, len(footnotes) + 1) for note in notes)
         marks = f"<sup>[{','.join(map(str, numbers))}]</sup>" if numbers else ""
-        lines.append((each.row.title + marks, *each.cells()))
+        cells = each.cells_in_words() if in_words else each.cells()
+        lines.append((each.row.title + marks, *cells))
+    headings = (*COMPARISON_HEADINGS[:-1], "result") if in_words else COMPARISON_HEADINGS
     listed = "\n".join(f"{number}. {note}" for note, number in footnotes.items())
-    return f"{markdown_table(COMPARISON_HEADINGS, lines)}\n\n{caption}\n\n{listed}".rstrip()
+    return f"{markdown_table(headings, lines)}\n\n{caption}\n\n{listed}".rstrip()
 
 
 def terminal_table(run: SectionRun, rows: Sequence[BenchmarkRow]) -> str:

@@ -162,21 +162,37 @@ def test_readme_shows_the_worst_row_in_operation_once(worst: str, checkout: Path
 
 
 @pytest.mark.parametrize(
-    ("rounds", "cell", "deficits"),
+    ("rounds", "cell", "verdict", "deficits"),
     [
-        ([1.0, 4.0, 40.0], "0.50 (0.05 to 2.00), level |", 0),
-        ([1.0, 1.0, 4.0], "2.00 (0.50 to 2.00), level |", 0),
-        ([2.5, 4.0, 4.0], "0.50 (0.50 to 0.80) |", 1),
+        ([1.0, 4.0, 40.0], "0.50 (0.05 to 2.00), level |", "a tie", 0),
+        ([1.0, 1.0, 4.0], "2.00 (0.50 to 2.00), level |", "a tie", 0),
+        ([2.5, 4.0, 4.0], "0.50 (0.50 to 0.80) |", "etcd is 2.0 times as fast", 1),
+        ([1.94, 1.94, 1.94], "1.03 (1.03 to 1.03) |", "rusd is 1.03 times as fast", 0),
     ],
 )
 def test_row_is_level_if_its_rounds_disagree_whichever_server_leads(
-    checkout: Path, rounds: list[float], cell: str, deficits: int
+    checkout: Path, rounds: list[float], cell: str, verdict: str, deficits: int
 ) -> None:
     runs = _tied_runs()
     runs["everyday"].figures.rounds["everyday-mix-200-p50"] = {"etcd": [2.0] * 3, "rusd": rounds}
     readme = _render(checkout, runs, "README.md")
-    assert cell in readme
+    assert cell in (checkout / "docs/benchmarks.md").read_text()
+    assert f"| 2.00 ms | {rounds[1]:.2f} ms | {verdict} |" in readme
     assert f"etcd is ahead in {deficits} of" in readme
+
+
+def test_readme_keeps_a_win_a_tie_and_a_loss_when_its_usual_rows_are_all_wins(
+    checkout: Path,
+) -> None:
+    runs = _tied_runs()
+    rounds = runs["everyday"].figures.rounds
+    for name in ("mix-saturated-rate", "get-saturated-rate"):
+        rounds[f"everyday-{name}"]["rusd"] = [14.0]
+    for name in ("mix-200-p50", "keep-alive-300-p50"):
+        rounds[f"everyday-{name}"]["rusd"] = [3.5]
+    rounds["everyday-keep-alive-300-p99"]["rusd"] = [21.0]
+    verdicts = re.findall(r"(?:/s|ms) \| ([^|]+) \|$", _render(checkout, runs, "README.md"), re.M)
+    assert verdicts == [*["rusd is 2.0 times as fast"] * 2, "a tie", "etcd is 3.0 times as fast"]
 
 
 def test_readme_labels_rows_from_other_runs_and_from_partial_ones(checkout: Path) -> None:
@@ -184,7 +200,7 @@ def test_readme_labels_rows_from_other_runs_and_from_partial_ones(checkout: Path
     run = runs["everyday"]
     run.updates["everyday-keep-alive-300-p50"] = "Measured at commit def"
     run.figures.is_interrupted = True
-    run.figures.failures["everyday-get-200-p50"] = {"rusd": ["exited"]}
+    run.figures.failures["everyday-mix-200-p50"] = {"rusd": ["exited"]}
     readme = _render(checkout, runs, "README.md")
     block = readme.partition("<!-- bench readme -->")[2].partition("<!-- /bench -->")[0]
     footnotes = dict(re.findall(r"^(\d+)\. (.*)", block, re.MULTILINE))
@@ -192,8 +208,8 @@ def test_readme_labels_rows_from_other_runs_and_from_partial_ones(checkout: Path
         first_word: " ".join(footnotes[number] for number in numbers.split(","))
         for first_word, numbers in re.findall(r"^\| (\w+).*<sup>\[(.*)\]", block, re.MULTILINE)
     }
-    assert notes["Updates"] == "The run was interrupted, so rounds may be missing."
-    assert notes["Lease"] == f"{notes['Updates']} Measured at commit def, in a later run."
+    assert notes["Reads"] == "The run was interrupted, so rounds may be missing."
+    assert notes["Lease"] == f"{notes['Reads']} Measured at commit def, in a later run."
     assert "7.00 ms, but **failed** in a round" in block
     assert "rusd failed 1 of the workloads" in block
 

@@ -95,6 +95,14 @@ def test_unit_permits_the_documented_archive_and_wal_directories() -> None:
     assert [path for path in paths if not any(map(Path(path).is_relative_to, writable))] == []
 
 
+def test_readme_runs_the_kubernetes_guides_commands_on_the_hosts() -> None:
+    """Only the guide is tested with systemd and kubeadm, so the README must not differ from it."""
+    guide = (_ROOT / "docs/kubernetes/kubernetes.md").read_text().splitlines()
+    member, node = re.findall(r"ssh \S+ 'set -e\n([^']+)", (_ROOT / "README.md").read_text())
+    commands = [line.strip() for line in f"{member}\n{node}".splitlines()]
+    assert [command for command in commands if command not in guide] == []
+
+
 def test_unit_has_a_low_systemd_exposure_score() -> None:
     analyze = require_program("systemd-analyze", "apt install systemd")
     found = subprocess.run(
