@@ -25,7 +25,7 @@ from rusd.cli.ctl.snapshot import (
     NEW_MEMBER_FLAGS,
     new_member_directories,
     new_member_identity,
-    print_members,
+    print_next_steps,
     progress_bar,
 )
 from rusd.cli.ctl.time_spec import parse_time_spec
@@ -278,7 +278,7 @@ def restore(
         + (f"; it continues at revision {metadata.revision}" if bump.mark_compacted else "")
     )
     if output is None:
-        print_members(identity)
+        print_next_steps(identity, path)
 
 
 def _recovery_target(at: str | None, at_index: int | None) -> "RecoveryTarget":

@@ -30,6 +30,7 @@ from rusd.config.loader import HELP_FLAGS, parse_command_line
 from rusd.config.root_password import TRUE_VALUES
 from rusd.runtime.files import exists, list_directory
 from rusd.runtime.ownership import PERMISSION_ADVICE, PLACE_RESTORE, RESTORE_OWNER, transfer_tree
+from rusd.storage.datadir import has_member_data
 
 _ALIASES: Final[Mapping[str, tuple[str, ...]]] = {
     "rusd": (),
@@ -102,7 +103,7 @@ class Volumes(NamedTuple):
         official = (each / f"{name}.etcd" for each in (Path.cwd(), self.root))
         own = (self.rusd, *list_directory(self.rusd, "*.etcd"))
         known = dict.fromkeys((self.bitnami, *official, *own))
-        used = [each for each in known if exists(each / "member")]
+        used = [each for each in known if has_member_data(each)]
         if len(used) > 1:
             raise ConfigError(
                 f"found data in {' and '.join(map(str, used))}: choose one with ETCD_DATA_DIR"

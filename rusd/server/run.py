@@ -44,6 +44,8 @@ from rusd.storage.engine import SMALL_DATABASE_BYTES
 from rusd.storage.errors import CorruptWalError
 from rusd.storage.format_version import is_etcd_data_dir, reject_overlooked_etcd_data
 from rusd.storage.page_cache import warm_page_cache
+from rusd.storage.path_claim import claim_path
+from rusd.storage.restore_staging import adopt_pending_restore
 from rusd.tls.errors import TlsError
 from rusd.tls.listeners import setup_tls
 
@@ -84,6 +86,7 @@ def run(
         # The log was opened before this point, so the restrictive umask does not apply to it.
         # Monitoring may read the log as another user.
         with private_files():
+            _claim_directories(config, log)
             outcome: int | RestartRequest = RestartRequest()
             while isinstance(outcome, RestartRequest):
                 _adopt_etcd_data(config, log)
@@ -107,6 +110,16 @@ def run(
         return 1
     finally:
         log.close()
+
+
+def _claim_directories(config: Config, log: Logger) -> None:
+    """Adopts a restore that was made while the previous process ran. Then it tells later restores
+    that this process writes to the data and WAL directories. Raises OSError.
+    """
+    if adopt_pending_restore(Path(config.data_dir)):
+        log.info("adopted the snapshot that was restored while the previous process was running")
+    for directory in filter(None, (config.data_dir, config.wal_dir)):
+        claim_path(Path(directory))
 
 
 def _adopt_etcd_data(config: Config, log: Logger) -> None:

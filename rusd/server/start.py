@@ -5,6 +5,7 @@ import os
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from pathlib import Path
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, NoReturn
 
@@ -12,6 +13,7 @@ from rusd.config import Config, ConfigError, load
 from rusd.config.errors import exit_with_config_error
 from rusd.config.extensions import select_extensions
 from rusd.config.validate import check_bootstrap
+from rusd.storage.datadir import has_member_data
 
 if TYPE_CHECKING:
     from rusd.node.environment import Environment
@@ -87,4 +89,7 @@ def _print_first_steps(config: Config) -> None:
 
 
 def _has_data(config: Config) -> bool:
-    return os.path.isdir(os.path.join(config.data_dir, "member"))
+    try:
+        return has_member_data(Path(config.data_dir))
+    except OSError:
+        return False  # opening the member reports the error

@@ -12,11 +12,13 @@
     member/CURRENT      the name of the active database; without this file, it is `keyspace`
     member/checkpoint*/ temporary checkpoints
     restore.part/       an incomplete restore (`restore_staging`)
+    member.restored/    a complete restore, which the next start renames (`restore_staging`)
     quarantine-<time>/  quarantined data (`quarantine`)
 
 Durability invariants:
 
-1. At most one process modifies the directory. It holds the lock of `lock_directory`.
+1. At most one process modifies the directory. It holds the lock of `lock_directory`. Only a
+   restore may work beside that process, in directories of its own (`restore_staging`).
 2. A new or renamed file or directory is durable only after its parent directory is synced.
 3. Small metadata files are replaced atomically (`replace_file`), never modified in place.
 4. `CURRENT` names a database only after that database's files and name are durable. A crash during
@@ -42,11 +44,26 @@ from rusd.runtime import syscalls
 from rusd.runtime.files import exists, is_directory, list_directory
 from rusd.runtime.log import Logger
 
+PENDING_RESTORE_DIR: Final = "member.restored"
 KEYSPACE_DIR_PREFIX: Final = "keyspace"
 _CHECKPOINT_DIR_PREFIX: Final = "checkpoint"
 _CURRENT_FILE: Final = "CURRENT"
 _NON_OWNER_PERMISSIONS: Final = 0o077
 """The permission bits of the group and of other users."""
+
+
+class DirectoryInUseError(OSError):
+    """Another process has locked the data directory, or may still write to its path."""
+
+    def __init__(self, data_dir: Path) -> None:
+        super().__init__(f"another process uses the data directory {data_dir}")
+
+
+def has_member_data(data_dir: Path) -> bool:
+    """Returns whether a data directory has `member`, or a restore that the next start renames to
+    that. Raises OSError.
+    """
+    return exists(data_dir / "member") or exists(data_dir / PENDING_RESTORE_DIR)
 
 
 def current_database(member_dir: Path) -> Path:
@@ -111,8 +128,8 @@ def remove_leftovers(member_dir: Path) -> list[Path]:
 def lock_directory(data_dir: Path) -> int:
     """Creates the data directory if necessary, and locks it exclusively.
 
-    Returns a file descriptor that holds the lock until it is closed. Raises OSError, in particular
-    if another process holds the lock.
+    Returns a file descriptor that holds the lock until it is closed. Raises DirectoryInUseError if
+    another process holds the lock, and OSError.
 
     There is no lock file, because `etcdutl snapshot restore` needs the directory to be empty once
     `member/` is deleted. On NFS, RocksDB's own lock file excludes the processes of other hosts.
@@ -124,7 +141,7 @@ def lock_directory(data_dir: Path) -> int:
     except OSError as error:
         os.close(lock)
         if isinstance(error, BlockingIOError):
-            raise OSError(f"another process uses the data directory {data_dir}") from None
+            raise DirectoryInUseError(data_dir) from None
         raise OSError(f"cannot lock the data directory {data_dir}: {error.strerror}") from None
     return lock
 

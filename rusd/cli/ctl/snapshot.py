@@ -205,7 +205,7 @@ def restore(
         if backup.database.meta_page_error is not None:
             click.echo(f"Warning: {args[0]}: {backup.database.meta_page_error}", err=True)
     click.echo(f"Restored revision {metadata.revision} of {args[0]} to {data}")
-    print_members(identity)
+    print_next_steps(identity, data)
 
 
 @command(
@@ -290,11 +290,22 @@ def new_member_directories(
     return Path(data_dir), wal_dir
 
 
-def print_members(identity: "MemberIdentity") -> None:
-    """Prints the members of a restored cluster, in the form of --initial-cluster."""
+def print_next_steps(identity: "MemberIdentity", data_dir: Path) -> None:
+    """Prints the members of a restored cluster, in the form of --initial-cluster, and whether the
+    restore waits for a restart.
+    """
+    from rusd.runtime.files import exists
+    from rusd.storage.datadir import PENDING_RESTORE_DIR
+
     members = (identity.member, *identity.other_members)
     urls = ",".join(sorted(f"{each.name}={url}" for each in members for url in each.peerURLs))
     click.echo(f"{'Members' if identity.other_members else 'The only member'}: {urls}")
+    if exists(data_dir / PENDING_RESTORE_DIR):
+        click.echo(
+            f"Warning: a member was running on {data_dir}: restart it now. Until then it serves "
+            f"its old data, and the restored data waits in {data_dir / PENDING_RESTORE_DIR}",
+            err=True,
+        )
 
 
 @contextmanager

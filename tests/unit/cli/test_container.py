@@ -109,6 +109,12 @@ def test_two_directories_with_data_need_a_choice(tmp_path: Path) -> None:
         _volumes(tmp_path).find_data_dir("default")
 
 
+def test_default_data_dir_is_where_a_restore_waits(tmp_path: Path) -> None:
+    volumes = _volumes(tmp_path)
+    _touch(volumes.rusd / "a.etcd/member.restored/FORMAT")
+    assert volumes.find_data_dir("default") == volumes.rusd / "a.etcd"
+
+
 def test_data_beside_the_volume_needs_a_choice(tmp_path: Path) -> None:
     _touch(data := tmp_path / "var/lib/etcd/default.etcd/member/FORMAT")
     assert Volumes(frozenset(), tmp_path).find_data_dir("default") == data.parents[1]

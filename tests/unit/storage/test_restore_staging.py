@@ -3,6 +3,7 @@
 import fcntl
 import os
 import shutil
+import sys
 from contextvars import copy_context
 from pathlib import Path
 
@@ -10,7 +11,15 @@ import pytest
 
 from rusd.raft.message import Entry
 from rusd.runtime.ownership import RESTORE_OWNER
-from rusd.storage.restore_staging import RestoreError, is_unused_volume, staged_restore
+from rusd.storage.datadir import DirectoryInUseError, has_member_data, lock_directory
+from rusd.storage.path_claim import claim_path
+from rusd.storage.restore_staging import (
+    RestoreError,
+    adopt_pending_restore,
+    discard_interrupted_restore,
+    is_unused_volume,
+    staged_restore,
+)
 from rusd.storage.wal import Wal, change_wal_id
 from tests.support.backup.files import put_record, restore_snapshot, write_snapshot
 from tests.support.inprocess_member import running
@@ -97,6 +106,70 @@ def test_restore_leaves_a_running_restore_alone(tmp_path: Path, backup: Path) ->
         with pytest.raises(OSError, match="another process uses"):
             restore_snapshot(backup, tmp_path / "data")
     assert os.listdir(tmp_path / "data") == ["member"]
+
+
+@pytest.fixture
+def pending(tmp_path: Path) -> Path:
+    """A data directory that was restored while another process had its lock."""
+    lock = lock_directory(tmp_path / "data")
+    restore_files(tmp_path / "data")
+    with pytest.raises(DirectoryInUseError):
+        adopt_pending_restore(tmp_path / "data")
+    os.close(lock)
+    return tmp_path / "data"
+
+
+def test_pending_restore_counts_as_data_and_is_adopted_durably(
+    pending: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Versions that know only `restore.part` refuse to start beside it.
+    assert sorted(os.listdir(pending)) == ["member.restored", "restore.part"]
+    assert has_member_data(pending)
+    assert not is_unused_volume(pending)
+    syncs = record_syncs(monkeypatch, pending)
+    assert adopt_pending_restore(pending)
+    assert syncs == [".: member restore.part"]
+    assert not adopt_pending_restore(pending)
+
+
+@pytest.mark.parametrize("has_member", [False, True])
+async def test_restart_within_the_process_leaves_a_pending_restore_alone(
+    pending: Path, has_member: bool
+) -> None:
+    if has_member:
+        (pending / "member").mkdir()
+    before = tree(pending)
+    with pytest.raises(OSError, match="start the member again"):
+        async with running(pending):
+            pass
+    assert tree(pending) == before
+
+
+def test_pending_restore_does_not_replace_other_data(pending: Path) -> None:
+    (pending / "member").mkdir()
+    with pytest.raises(OSError, match="has both"):
+        adopt_pending_restore(pending)
+    assert not os.listdir(pending / "member")
+
+
+def test_restore_beside_a_member_is_not_disturbed_after_that_member_exits(tmp_path: Path) -> None:
+    lock = lock_directory(tmp_path)
+    with staged_restore(tmp_path, "") as staged:
+        (staged.directory / "member").mkdir()
+        os.close(lock)
+        with pytest.raises(DirectoryInUseError):
+            restore_files(tmp_path)
+        with pytest.raises(DirectoryInUseError):
+            discard_interrupted_restore(tmp_path)
+    assert adopt_pending_restore(tmp_path)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="claims need Linux")
+def test_restore_rejects_the_wal_directory_of_another_running_member(tmp_path: Path) -> None:
+    claim_path(tmp_path / "used")
+    with pytest.raises(RestoreError, match="stop the member"):
+        restore_files(tmp_path / "data", str(tmp_path / "used"))
+    restore_files(tmp_path / "data", str(tmp_path / "unused"))
 
 
 def tree(root: Path) -> list[str]:
