@@ -253,7 +253,8 @@ def member_owner(data_dir: Path, volumes: Volumes) -> tuple[int, int]:
     that is created. Raises OSError.
 
     Bitnami's user takes root's place in a service for that image, unless only root can use the
-    volume or the data, and in a new volume at its path that root has opened to it.
+    volume or the data, and in a new volume at its path that root has opened to it. Root takes the
+    place of an owner who cannot enter the volume.
     """
     status = _closest_status(data_dir)
     is_new = not exists(data_dir / "member")
@@ -267,7 +268,8 @@ def member_owner(data_dir: Path, volumes: Volumes) -> tuple[int, int]:
         is_bitnamis = data_dir == volumes.bitnami and is_new and is_writable
     if status.st_uid == 0 and is_bitnamis:
         return _BITNAMI_OWNER
-    return status.st_uid, status.st_gid
+    owner = status.st_uid, status.st_gid
+    return owner if status.st_uid == 0 or _can_reach(owner, data_dir, volumes) else (0, 0)
 
 
 def become_owner(data_dir: Path) -> None:
@@ -319,7 +321,10 @@ def _prepare_member(args: Sequence[str]) -> Path | None:
     # A standby starts empty on purpose, and copies etcd's data through the client API.
     if not config.standby_of:
         check_volumes(data_dir, volumes)
-    _check_directories(config.data_dir, config.wal_dir, volumes)
+    # A relative path may only seem deliberate, because the images resolve it differently.
+    is_clear = os.path.isabs(config.data_dir) or has_member_data(data_dir)
+    is_explicit = flags.get("data-dir") == config.data_dir and is_clear
+    _check_directories(config.data_dir, config.wal_dir, volumes, is_explicit=is_explicit)
     return data_dir
 
 
@@ -329,7 +334,7 @@ def _place_restore(data_dir: str, wal_dir: str, name: str) -> tuple[str, str]:
     """
     volumes = Volumes.mounted()
     if data_dir:
-        _check_directories(data_dir, wal_dir, volumes)
+        _check_directories(data_dir, wal_dir, volumes, is_explicit=True)
     else:
         # The member's other variables may be valid only with its flags.
         environ = {each: os.environ.get(each, "") for each in _DIRECTORY_VARIABLES}
@@ -357,8 +362,22 @@ def _load_member_config(
     return load(args, environ)
 
 
-def _check_directories(data_dir: str, wal_dir: str, volumes: Volumes) -> None:
-    check_persistence("data-dir", Path(data_dir), volumes)
+def _check_directories(
+    data_dir: str, wal_dir: str, volumes: Volumes, *, is_explicit: bool = False
+) -> None:
+    """Applies `check_persistence` to both directories. A data directory that the command line names
+    (`is_explicit`) gets only a warning, because restore drills use a scratch directory on purpose.
+    """
+    try:
+        check_persistence("data-dir", Path(data_dir), volumes)
+    except ConfigError:
+        if not is_explicit:
+            raise
+        print(
+            f"Warning: {Path(data_dir).absolute()} is not on a volume, so its data will be lost "
+            "with the container",
+            file=sys.stderr,
+        )
     if wal_dir:
         check_persistence("wal-dir", Path(wal_dir), volumes)
 
@@ -377,6 +396,22 @@ def _is_only_for_root(status: os.stat_result, access: int) -> bool:
     """Returns whether a directory is root's, and denies Bitnami's user `access`, such as W_OK."""
     permissions = status.st_mode >> 3 if status.st_gid == 0 else status.st_mode
     return status.st_uid == 0 and not permissions & access
+
+
+def _can_reach(owner: tuple[int, int], data_dir: Path, volumes: Volumes) -> bool:
+    """Returns whether the modes of the volume's directories let a user open `data_dir`, after
+    `become_owner` has switched to that user and group.
+    """
+    user, group = owner
+    groups = {*os.getgroups()} - {0} | {group}
+    for directory in (data_dir, *data_dir.parents):
+        if volumes.containing(directory) and exists(directory):
+            status = directory.stat()
+            shift = 6 if status.st_uid == user else 3 if status.st_gid in groups else 0
+            needed = os.R_OK | os.X_OK if directory == data_dir else os.X_OK
+            if status.st_mode >> shift & needed != needed:
+                return False
+    return True
 
 
 def _variable_of(flag: str) -> str:

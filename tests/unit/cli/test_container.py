@@ -260,7 +260,32 @@ def test_service_for_bitnami_is_root_only_on_a_volume_that_needs_it(
     (tmp_path / data_dir / "emptied").mkdir(0o700)
     assert container.member_owner(tmp_path / data_dir / "emptied", volumes) == (0, 0)
     os.chown(tmp_path / data_dir / "member", 900, 901)
-    assert container.member_owner(tmp_path / data_dir, volumes) == (900, 901)
+    owner = (0, 0) if mode == 0o700 else (900, 901)
+    assert container.member_owner(tmp_path / data_dir, volumes) == owner
+
+
+@pytest.mark.skipif(os.getuid() != 0, reason="needs a directory of root")
+@pytest.mark.parametrize(
+    ("data_dir", "group", "mode", "user"),
+    [
+        ("volume/data", 0, 0o700, 0),
+        ("volume/data", 0, 0o710, 1001),
+        ("volume/data", 5, 0o750, 0),
+        ("volume/data", 5, 0o701, 1001),
+        ("volume/data", 2000, 0o770, 1001),  # as with Kubernetes' fsGroup
+        ("volume", 0, 0o710, 0),  # the member opens this directory to lock it
+        ("volume", 0, 0o750, 1001),
+    ],
+)
+def test_member_stays_root_if_the_owner_cannot_reach_its_data(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, data_dir: str, group: int, mode: int, user: int
+) -> None:
+    monkeypatch.setattr(os, "getgroups", lambda: [0, 2000])
+    _touch(tmp_path / data_dir / "member/FORMAT")
+    transfer_tree(tmp_path / data_dir, (1001, 0))
+    os.chown(tmp_path / "volume", 0, group)
+    (tmp_path / "volume").chmod(mode)
+    assert container.member_owner(tmp_path / data_dir, _volumes(tmp_path, "volume")) == (user, 0)
 
 
 @pytest.mark.parametrize(
@@ -389,7 +414,8 @@ def test_root_restores_a_private_snapshot_for_the_owner_of_the_volume(
         ("var/lib/etcd", "", {"ETCD_NAME": "a"}, "var/lib/etcd/a.etcd"),
         ("d", "", {"ETCD_DATA_DIR": "../../../d", "ETCD_LISTEN_CLIENT_URLS": "http://[::]:1"}, "d"),
         ("var/lib/etcd", "--data-dir=a", {"ETCD_DATA_DIR": "unused"}, "var/lib/etcd/a"),
-        ("bitnami/etcd", "--data-dir=data", _BITNAMI, None),
+        ("bitnami/etcd", "--data-dir=data", _BITNAMI, "var/lib/etcd/data"),
+        ("bitnami/etcd", "", _BITNAMI | {"ETCD_DATA_DIR": "data"}, None),
     ],
 )
 @pytest.mark.medium
@@ -402,8 +428,25 @@ def test_restore_goes_where_the_member_has_its_data_or_fails(
     restored = [path.parent for path in tmp_path.rglob("member")]
     assert restored == ([tmp_path / expected] if expected else []), result.stderr
     assert (result.returncode == 0) if expected else ("would be lost" in result.stderr)
-    if environ == _BITNAMI and os.getuid() == 0:
+    assert ("Warning" in result.stderr) == (flags == "--data-dir=data")
+    if environ == _BITNAMI and not flags and os.getuid() == 0:
         assert all((each / "member").stat().st_uid == 1001 for each in restored)
+
+
+def test_member_only_warns_of_a_directory_off_the_volume_that_its_flag_clearly_names(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(Volumes, "mounted", lambda: _volumes(tmp_path, "bitnami/etcd"))
+    monkeypatch.setattr(os, "environ", {"ETCD_DATA_DIR": str(tmp_path / "drill")})
+    with pytest.raises(ConfigError, match="would be lost"):
+        container._prepare_member([])
+    monkeypatch.setattr(os, "environ", {})
+    with pytest.raises(ConfigError, match="would be lost"):
+        container._prepare_member(["--data-dir=relative"])
+    _touch(Path("relative/member/FORMAT"))
+    for data_dir in (tmp_path / "drill", Path("relative")):
+        assert container._prepare_member([f"--data-dir={data_dir}"]) == data_dir.absolute()
+        assert "is not on a volume" in capsys.readouterr().err
 
 
 @pytest.mark.medium
