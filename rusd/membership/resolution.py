@@ -25,7 +25,7 @@ from rusd.pb import membership_pb2 as pb
 from rusd.runtime.tasks import PeriodicTask
 from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.membership import Membership, merge_superseded
-from rusd.storage.datadir import replace_file, sync_directory
+from rusd.storage.datadir import remove_file, replace_file
 
 _RESOLUTION_FILE: Final = "member/RESOLUTION"
 _RESOLUTION_TTL_S: Final = 3600
@@ -137,9 +137,7 @@ class ResolutionStore:
             # Flush the backend before deleting the file. Otherwise a restarted member would not
             # know of the decision until it has replayed its log.
             await self._flush()
-            path = self._data_dir / _RESOLUTION_FILE
-            path.unlink(missing_ok=True)
-            sync_directory(path.parent)
+            remove_file(self._data_dir / _RESOLUTION_FILE)
             self._pending = pb.Resolution()
             self.stop()
 

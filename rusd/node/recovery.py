@@ -26,6 +26,7 @@ from rusd.statemachine.epochs import EMPTY_CLUSTER_EPOCH, epoch_row, load_epochs
 from rusd.statemachine.feature_level import feature_level_row
 from rusd.statemachine.lessor import ROW_PREFIX, Lessor
 from rusd.statemachine.membership import MemberAction, MemberChange, Membership, MembershipError
+from rusd.storage.datadir import remove_file
 from rusd.storage.engine import Engine
 from rusd.storage.wal import Wal
 
@@ -93,7 +94,8 @@ def recover(
         if not force_new_cluster:
             if not wal.last_index:  # created just now; the operator may restore the lost WAL
                 for path in list_directory(wal.directory, "*.log"):
-                    path.unlink()
+                    # If a power loss brought this segment back, the WAL would have two IDs.
+                    remove_file(path)
             raise
         log.warn("continuing without the WAL; the latest writes may be lost", error=error)
         _discard_wal(wal, keyspace, engine)

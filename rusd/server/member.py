@@ -53,7 +53,7 @@ from rusd.server.jobs import ShutdownCallbacks as ShutdownCallbacks
 from rusd.server.storage import Storage
 from rusd.statemachine.lessor import Lessor
 from rusd.storage import quarantine
-from rusd.storage.datadir import lock_directory, replace_file, restrict_permissions
+from rusd.storage.datadir import lock_directory, remove_file, replace_file, restrict_permissions
 from rusd.storage.engine import SMALL_DATABASE_BYTES
 from rusd.storage.format_version import ensure_format, set_format
 from rusd.storage.restore_staging import reject_interrupted_restore
@@ -328,7 +328,7 @@ def _open_storage(
     )
     opened.callback(wal.close)
     if not config.force_new_cluster:
-        forced_marker.unlink(missing_ok=True)
+        remove_file(forced_marker)
     elif not plan.forces_new_cluster:
         reason = "an earlier start applied it; to apply it again, start once without it"
         log.warn(

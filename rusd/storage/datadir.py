@@ -19,7 +19,7 @@ Durability invariants:
 
 1. At most one process modifies the directory. It holds the lock of `lock_directory`. Only a
    restore may work beside that process, in directories of its own (`restore_staging`).
-2. A new or renamed file or directory is durable only after its parent directory is synced.
+2. A creation, rename or deletion is durable only after the parent directory is synced.
 3. Small metadata files are replaced atomically (`replace_file`), never modified in place.
 4. `CURRENT` names a database only after that database's files and name are durable. A crash during
    a switch therefore leaves the old database or the new one active, never a mixture.
@@ -191,6 +191,15 @@ def replace_file(path: Path, text: str) -> None:
         file.flush()
         syscalls.sync(file.fileno())
     temporary.rename(path)
+    sync_directory(path.parent)
+
+
+def remove_file(path: Path) -> None:
+    """Durably deletes a file, if it exists. Raises OSError."""
+    try:
+        path.unlink()
+    except FileNotFoundError:
+        return
     sync_directory(path.parent)
 
 

@@ -8,7 +8,6 @@ directory, `quarantine-<time>`.
 
 import json
 import time
-from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
 from typing import Final
@@ -19,6 +18,7 @@ from rusd.storage.datadir import (
     KEYSPACE_DIR_PREFIX,
     has_database_directory,
     make_directory,
+    remove_file,
     replace_file,
     set_current_database,
     sync_directory,
@@ -75,7 +75,7 @@ def read_corruption_mark(data_dir: Path) -> str | None:
 
 def clear_corruption_mark(data_dir: Path) -> None:
     """Undoes `mark_corrupt`, because an operator has chosen to keep or to replace the data."""
-    (data_dir / _CORRUPT_FILE).unlink(missing_ok=True)
+    remove_file(data_dir / _CORRUPT_FILE)
 
 
 def move_to_quarantine(data_dir: Path, wal: str, now: float) -> Path:
@@ -164,5 +164,4 @@ def clear_divergence(data_dir: Path) -> None:
     """Deletes the DIVERGED file, which keeps a member with a diverged Raft log out of service. Call
     it when the member's data starts a new cluster.
     """
-    with suppress(FileNotFoundError):
-        (data_dir / _DIVERGED_FILE).unlink()
+    remove_file(data_dir / _DIVERGED_FILE)

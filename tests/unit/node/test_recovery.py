@@ -37,6 +37,7 @@ from tests.support.crash_injection import run_until_crash
 from tests.support.limits import SMALL_WAL
 from tests.support.mvcc.release import release_backend
 from tests.support.runtime.log.log_files import read_log_events
+from tests.support.storage.system_calls import record_syncs
 
 
 def member(id_: int, *, learner: bool = False) -> Member:
@@ -224,6 +225,19 @@ def test_missing_wal_entries_are_reported_as_corruption(directory: MemberDirecto
         apply(applier, (put(2), put(3), put(4)))
     shutil.rmtree(directory.path / "wal")
     assert_corrupt("the end of the log is missing")
+
+
+def test_recovery_durably_deletes_the_wal_that_it_created_for_a_lost_one(
+    directory: MemberDirectory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise a power loss could bring that segment back beside the WAL that was put back."""
+    with directory.recovered(INITIAL_MEMBER):
+        pass
+    shutil.rmtree(directory.path / "wal")
+    syncs = record_syncs(monkeypatch, directory.path)
+    with pytest.raises(CorruptDataDirError, match="log is missing"), directory.recovered():
+        pass
+    assert syncs[-1] == "wal:"
 
 
 def test_recovery_rejects_a_wal_with_another_term_at_the_applied_index(

@@ -129,6 +129,16 @@ def test_marks_last_until_they_are_cleared(tmp_path: Path) -> None:
         assert (read_divergence(tmp_path), read_corruption_mark(tmp_path)) == (None, None)
 
 
+def test_markers_are_deleted_durably(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "member").mkdir()
+    for name in ("CORRUPT", "DIVERGED"):
+        (tmp_path / "member" / name).touch()
+    syncs = record_syncs(monkeypatch, tmp_path)
+    clear_corruption_mark(tmp_path)
+    clear_divergence(tmp_path)
+    assert syncs == ["member: DIVERGED", "member:"]
+
+
 def test_corruption_blocks_another_quarantine_for_a_day(tmp_path: Path) -> None:
     (tmp_path / "member").mkdir()
     Path("1-1.log").touch()  # the working directory is no WAL directory
