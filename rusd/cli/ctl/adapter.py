@@ -108,12 +108,13 @@ class CtlClient:
         try:
             yield
         except ClientError as error:
-            raise CtlRequestError(self._error_message(error)) from None
+            if error.code != "DEADLINE_EXCEEDED":
+                raise CtlRequestError(self._error_message(error)) from None
+            if reasons := self._diagnose_all_endpoints():
+                raise CtlRequestError(f"{DEADLINE_EXCEEDED_TEXT} ({reasons})") from None
+            raise CtlRequestError(DEADLINE_EXCEEDED_TEXT, is_member_slow=True) from None
 
     def _error_message(self, error: ClientError) -> str:
-        if error.code == "DEADLINE_EXCEEDED":
-            reasons = self._diagnose_all_endpoints()
-            return f"{DEADLINE_EXCEEDED_TEXT} ({reasons})" if reasons else DEADLINE_EXCEEDED_TEXT
         if not error.code or error.details.startswith(_SERVER_ERROR_PREFIXES):
             return error.details
         if not self._retry and (reason := self._diagnose_endpoint(self.settings.endpoints[0])):

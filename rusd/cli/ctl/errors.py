@@ -35,9 +35,11 @@ class CommandError(click.ClickException):
 class CtlRequestError(Exception):
     """A request failed or timed out. `text` is etcdctl's error message."""
 
-    def __init__(self, text: str) -> None:
+    def __init__(self, text: str, *, is_member_slow: bool = False) -> None:
         super().__init__(text)
         self.text = text
+        self.is_member_slow = is_member_slow
+        """Whether the request timed out although a member is reachable."""
 
 
 def bad_arguments_error(text: str) -> CommandError:

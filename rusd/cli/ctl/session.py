@@ -71,13 +71,17 @@ class CommandSession:
     @property
     def client(self) -> "CtlClient":
         """The authenticated client, created on first use. Raises `CommandError`."""
+        return self.connect()
+
+    def connect(self, login_attempts: int = 1) -> "CtlClient":
+        """Returns `client`. See `connect_client` for `login_attempts`."""
         if self._client is None:
             # Create the printer first, so that an unknown --write-out format fails before any
             # request can change the cluster.
             _ = self.printer
             if self.settings.debug:
                 _print_global_flags(self.settings)
-            self._client = connect_client(self.settings)
+            self._client = connect_client(self.settings, login_attempts=login_attempts)
         return self._client
 
     def call(self, method: Method[Request, Response], request: Request) -> Response:
@@ -105,8 +109,13 @@ def resolve_credentials(settings: GlobalFlags, prompt: str = "Password: ") -> tu
     return user, password
 
 
-def connect_client(settings: GlobalFlags, prompt: str = "Password: ") -> "CtlClient":
-    """Returns a new client, authenticated if the flags name a user. Raises `CommandError`."""
+def connect_client(
+    settings: GlobalFlags, prompt: str = "Password: ", login_attempts: int = 1
+) -> "CtlClient":
+    """Returns a new client, authenticated if the flags name a user. Raises `CommandError`.
+
+    A login that times out although a member is reachable is tried up to `login_attempts` times.
+    """
     # Imported here because the adapter loads grpcio, which `rusd healthcheck` must not load.
     from rusd.cli.ctl.adapter import CtlClient
 
@@ -124,12 +133,15 @@ def connect_client(settings: GlobalFlags, prompt: str = "Password: ") -> "CtlCli
             else error
         )
         raise CommandError(str(reason), ExitCode.BAD_ARGUMENTS) from None
-    if user and password:
+    while user and password:
         try:
             client.authenticate(user, password)
+            break
         except CtlRequestError as failure:
-            client.close()
-            raise CommandError(failure.text, ExitCode.BAD_CONNECTION) from None
+            login_attempts -= 1
+            if not (failure.is_member_slow and login_attempts):
+                client.close()
+                raise CommandError(failure.text, ExitCode.BAD_CONNECTION) from None
     return client
 
 

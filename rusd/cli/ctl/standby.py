@@ -18,6 +18,11 @@ from rusd.pb.overview_pb2 import MembersRequest
 
 _CHECKS_TIMEOUT_S: Final = 900.0
 """The default deadline of a command whose checks hash both databases."""
+_LOGIN_ATTEMPTS: Final = 4
+"""How often these commands try to log in, for 5 s each by default. A standby checks with its source
+before a login, so a login hangs if the source has just frozen. Within 11 s the standby drops that
+connection, and serves later logins alone.
+"""
 
 _INTERRUPTION_ADVICE: Final = (
     "Promoting. If this command is interrupted or loses its connection, the promotion may continue,"
@@ -74,6 +79,11 @@ def format_status(status: pb.StatusResponse) -> str:
     return "".join(f"{name + ':':17}{text}\n" for name, text in rows)
 
 
+def _read_status(session: CommandSession) -> pb.StatusResponse:
+    session.connect(_LOGIN_ATTEMPTS)
+    return session.call(STATUS, pb.StatusRequest())
+
+
 @command("status", "")
 def status(session: CommandSession, args: tuple[str, ...]) -> None:
     """Show the cluster's role, its source, the lag, and up to which revision it is verified.
@@ -81,7 +91,7 @@ def status(session: CommandSession, args: tuple[str, ...]) -> None:
     Exits with status 1 if any member reports a problem.
     """
     reject_arguments(args)
-    response = session.call(STATUS, pb.StatusRequest())
+    response = _read_status(session)
     if response.state.version:
         add_other_members(response, session.call(MEMBERS_METHOD, MembersRequest()))
     session.printer.print_response(response, lambda: format_status(response))
@@ -94,7 +104,7 @@ def _call(
 ) -> pb.PlanResponse:
     # First check with the normal timeout that the member responds. Otherwise an unreachable member
     # would make the command wait for the whole of the long timeout below.
-    session.call(STATUS, pb.StatusRequest())
+    _read_status(session)
     settings = session.settings
     timeout_s = settings.command_timeout if settings.command_timeout_given else _CHECKS_TIMEOUT_S
     return session.client.call(method, request, timeout_s)

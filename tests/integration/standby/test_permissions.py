@@ -13,6 +13,7 @@ from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2 as pb
 from rusd.pb.overview_pb2 import AddReadReplicaRequest
 from tests.support.cluster.calls import CONVERGENCE_TIMEOUT_S
+from tests.support.cluster.guards import rusd
 from tests.support.members import Member, rusd_command, wait_for
 from tests.support.methods import METHODS, UNARY_METHODS
 from tests.support.proxy import FaultProxy
@@ -242,6 +243,16 @@ def test_only_root_logs_in_with_outdated_passwords_and_no_source(lab: Lab, etcd:
     assert not is_accepted(standby, rpc.AuthenticateRequest(name="app", password="app"))
     assert not is_accepted(standby, _LOCAL_READ, "root", "wrong")
     call(standby, pb.PromoteRequest(force=True), "root")
+
+
+def test_forced_promotion_logs_in_just_after_the_source_froze(lab: Lab, etcd: Member) -> None:
+    enable_auth(etcd)
+    standby = lab.standby(etcd, *lab.root_credentials())
+    wait_status(standby, lambda status: status.endpoint, "root")
+    etcd.pause()
+    flags = ("--force", "--yes", "--user=root:root", f"--endpoints={standby.endpoint}")
+    promoted = rusd("standby", "promote", *flags)
+    assert "This cluster is the primary" in promoted.stdout, promoted.stderr
 
 
 @pytest.mark.soak
