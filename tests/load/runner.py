@@ -150,7 +150,7 @@ def _create_members(
     server: Server, workload: HonestWorkload, directory: Path, flags: Sequence[str]
 ) -> Iterator[Member]:
     scenario = workload.scenario
-    tls = Certificates.generate(directory / "tls") if isinstance(scenario, TlsFleet) else None
+    tls = Certificates.generate(directory / "tls") if workload.has_tls else None
     if isinstance(scenario, SlowFlushes):
         # A leader transfers leadership if it stalls for an election timeout (decision 0052).
         flags = ("--election-timeout=5000", *flags)

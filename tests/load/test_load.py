@@ -11,6 +11,7 @@ from tests.load.judge import Verdict, judge
 from tests.load.runner import etcd_server, run_control, run_workload, rusd_server
 from tests.load.workload import (
     FAILURE_KINDS,
+    JSON_OVER_HTTP2,
     PROTOCOLS,
     ClientFailure,
     draw_workload,
@@ -44,7 +45,7 @@ def _go() -> None:
     require_program("go", "see https://go.dev/doc/install")
 
 
-@pytest.mark.parametrize("seed", [1, 4, 5, 9, 10, 13, 16, 18, 27])
+@pytest.mark.parametrize("seed", [1, 4, 5, 9, 10, 13, 16, 17, 18, 27])
 def test_rusd_serves_what_etcd_serves(seed: int, etcd37_command: tuple[str, ...]) -> None:
     workload = draw_workload(seed, _MEMORY_BYTES, effort=0.3)
     failure = workload.failure
@@ -67,7 +68,7 @@ def test_rusd_serves_what_etcd_serves(seed: int, etcd37_command: tuple[str, ...]
     assert verdict is not Verdict.FAILED
 
 
-@pytest.mark.parametrize("protocol", ["grpc", "json"])
+@pytest.mark.parametrize("protocol", ["grpc", "json", JSON_OVER_HTTP2])
 def test_load_test_fails_a_server_with_a_lower_limit(
     protocol: str, etcd37_command: tuple[str, ...]
 ) -> None:
@@ -80,7 +81,14 @@ def test_load_test_fails_a_server_with_a_lower_limit(
     assert judge(lambda: limited, lambda: control, _MEMORY_BYTES) is Verdict.FAILED
 
 
-@pytest.mark.parametrize(("kind", "protocol"), list(zip(FAILURE_KINDS, PROTOCOLS, strict=True)))
+def test_seeds_draw_every_protocol() -> None:
+    drawn = [draw_workload(seed, _MEMORY_BYTES, effort=0.3).protocols for seed in range(40)]
+    assert set().union(*drawn) == {*PROTOCOLS, JSON_OVER_HTTP2}
+
+
+@pytest.mark.parametrize(
+    ("kind", "protocol"), [*zip(FAILURE_KINDS, PROTOCOLS, strict=True), ("freeze", JSON_OVER_HTTP2)]
+)
 def test_load_test_measures_healthy_clients_and_ignores_failing_ones(
     kind: str, protocol: str
 ) -> None:

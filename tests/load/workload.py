@@ -45,6 +45,8 @@ _MAX_SOCKETS: Final = 8000
 _STEPS: Final = 200
 FAILURE_KINDS: Final = ("freeze", "vanish", "reconnect")
 PROTOCOLS: Final = ("grpc", "json", "websocket")
+JSON_OVER_HTTP2: Final = "json-http2"
+"""A further protocol. Both servers offer it only with TLS."""
 _FLEET_CPU_S: Final = 4.0
 """The most that connecting the clients of a `ClientFailure` may cost."""
 
@@ -99,7 +101,7 @@ class HonestWorkload:
 
     members: int
     protocol: str
-    """grpc; json; or websocket, which is JSON with streams over WebSocket."""
+    """grpc; json, over HTTP/1.1; json-http2; or websocket, which is JSON with WebSocket streams."""
     restart: str
     """none, or the signal and the member: stop-leader, kill-follower and so on."""
     spinners: int
@@ -119,6 +121,16 @@ class HonestWorkload:
             + (f" {self.scenario}" if self.scenario else "")
             + (f" {self.failure}" if self.failure else "")
         )
+
+    @property
+    def protocols(self) -> set[str]:
+        """The protocols of the ordinary and of the failing clients."""
+        return {self.protocol, self.failure.protocol} if self.failure else {self.protocol}
+
+    @property
+    def has_tls(self) -> bool:
+        """Whether all connections use mutual TLS."""
+        return isinstance(self.scenario, TlsFleet) or JSON_OVER_HTTP2 in self.protocols
 
     @property
     def burst_bytes(self) -> int:
@@ -198,7 +210,23 @@ def draw_workload(seed: int, memory_bytes: int, effort: float = 1.0) -> HonestWo
         case _:
             workload = _draw_mixture(random, memory_bytes, effort)
     kind = FAILURE_KINDS[seed % len(FAILURE_KINDS)]
-    return replace(workload, failure=_draw_failure(random, workload, kind, memory_bytes, effort))
+    failure = _draw_failure(random, workload, kind, memory_bytes, effort)
+    workload = replace(workload, failure=failure)
+    # Drawn last, so that this choice changes nothing else about a seed.
+    if _can_use_http2(workload) and random.random() < 0.5:
+        renamed = {"grpc": "grpc", "json": JSON_OVER_HTTP2}
+        failure = replace(failure, protocol=renamed[failure.protocol])
+        workload = replace(workload, protocol=renamed[workload.protocol], failure=failure)
+    return workload
+
+
+def _can_use_http2(workload: HonestWorkload) -> bool:
+    """Returns whether a workload's JSON can move to HTTP/2, which brings mutual TLS with it.
+
+    The load generator has no TLS for WebSocket, and a scenario is sized for its own costs. With
+    auth enabled, etcd's gateway rejects a client certificate that has a common name.
+    """
+    return not (workload.scenario or workload.sizes["logins"] or "websocket" in workload.protocols)
 
 
 def _draw_failure(

@@ -34,6 +34,7 @@ var gatewayPaths = map[string]string{
 // watchers, renews leases and refreshes tokens with every protocol.
 type gateway struct {
 	protocol  string
+	scheme    string
 	endpoints []string
 	http      http.Client
 	websocket websocket.Dialer
@@ -44,7 +45,16 @@ type gateway struct {
 func gatewayOptions(protocol string, endpoints []string, dial dialFunc) []grpc.DialOption {
 	dialTCP := func(ctx context.Context, _, address string) (net.Conn, error) { return dial(ctx, address) }
 	g := &gateway{protocol: protocol, endpoints: endpoints}
-	g.http.Transport = &http.Transport{DialContext: dialTCP, MaxIdleConnsPerHost: 256}
+	transport := &http.Transport{DialContext: dialTCP, MaxIdleConnsPerHost: 256}
+	g.scheme = "http"
+	if protocol == "json-http2" {
+		g.scheme = "https"
+		transport.TLSClientConfig = tlsConfig.Clone()
+		transport.Protocols = new(http.Protocols)
+		transport.Protocols.SetHTTP2(true)
+		transport.MaxConnsPerHost = 1 // or each call would dial until the first handshake is done
+	}
+	g.http.Transport = transport
 	g.websocket.NetDialContext = dialTCP
 	return []grpc.DialOption{grpc.WithChainUnaryInterceptor(g.call), grpc.WithChainStreamInterceptor(g.open)}
 }
@@ -75,7 +85,7 @@ func (g *gateway) post(ctx context.Context, method string, message any) (io.Read
 	traced := httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
 		GotConn: func(info httptrace.GotConnInfo) { server.Addr = info.Conn.RemoteAddr() },
 	})
-	request, _ := http.NewRequestWithContext(traced, "POST", g.url("http", method), bytes.NewReader(body))
+	request, _ := http.NewRequestWithContext(traced, "POST", g.url(g.scheme, method), bytes.NewReader(body))
 	request.Header = g.header()
 	response, err := g.http.Do(request)
 	if err != nil && isOldProcess(&server) {
@@ -83,6 +93,9 @@ func (g *gateway) post(ctx context.Context, method string, message any) (io.Read
 		return g.post(ctx, method, message)
 	} else if err != nil {
 		return nil, unavailable(err)
+	}
+	if g.protocol == "json-http2" && response.ProtoMajor != 2 {
+		panic("the server has responded with " + response.Proto)
 	}
 	if response.StatusCode == http.StatusOK {
 		return response.Body, nil

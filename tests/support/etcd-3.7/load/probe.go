@@ -70,8 +70,10 @@ func runProbes() {
 		user = "root"
 	}
 	protocols := []string{"grpc", "json", "websocket"}
-	if tlsConfig != nil {
-		protocols = protocols[:1]
+	if work.ParallelLists > 0 { // a TLS fleet, for which etcd serves JSON on another port
+		protocols = []string{"grpc"}
+	} else if tlsConfig != nil {
+		protocols = []string{"grpc", "json-http2"}
 	}
 	var isLastRound atomic.Bool
 	var probes sync.WaitGroup
