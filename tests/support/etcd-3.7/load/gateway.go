@@ -10,6 +10,7 @@ import (
 	"net/http"
 	"net/http/httptrace"
 	"path"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -79,18 +80,19 @@ type gatewayError struct {
 	Message string
 }
 
-func (g *gateway) post(ctx context.Context, method string, message any) (io.ReadCloser, error) {
+// post sends a request, and stores in `server` which process has received it.
+func (g *gateway) post(ctx context.Context, method string, message any, server *peer.Peer) (io.ReadCloser, error) {
 	body, _ := protojson.Marshal(message.(proto.Message))
-	var server peer.Peer
+	server.Addr = nil
 	traced := httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
 		GotConn: func(info httptrace.GotConnInfo) { server.Addr = info.Conn.RemoteAddr() },
 	})
 	request, _ := http.NewRequestWithContext(traced, "POST", g.url(g.scheme, method), bytes.NewReader(body))
 	request.Header = g.header()
 	response, err := g.http.Do(request)
-	if err != nil && isOldProcess(&server) {
+	if err != nil && isOldProcess(server) {
 		// A pooled connection that overflowed the accept queue is not reset until it is used.
-		return g.post(ctx, method, message)
+		return g.post(ctx, method, message, server)
 	} else if err != nil {
 		return nil, unavailable(err)
 	}
@@ -107,7 +109,7 @@ func (g *gateway) post(ctx context.Context, method string, message any) (io.Read
 }
 
 func (g *gateway) call(ctx context.Context, method string, request, response any, _ *grpc.ClientConn, _ grpc.UnaryInvoker, _ ...grpc.CallOption) error {
-	body, err := g.post(ctx, method, request)
+	body, err := g.post(ctx, method, request, new(peer.Peer))
 	if err != nil {
 		return err
 	}
@@ -132,11 +134,18 @@ type gatewayStream struct {
 	method  string
 	socket  *websocket.Conn
 	results chan json.RawMessage
+	server  *peer.Peer // the caller's grpc.Peer option
+	blame   sync.Once
 }
 
-func (g *gateway) open(ctx context.Context, _ *grpc.StreamDesc, _ *grpc.ClientConn, method string, _ grpc.Streamer, _ ...grpc.CallOption) (grpc.ClientStream, error) {
+func (g *gateway) open(ctx context.Context, _ *grpc.StreamDesc, _ *grpc.ClientConn, method string, _ grpc.Streamer, options ...grpc.CallOption) (grpc.ClientStream, error) {
 	s := &gatewayStream{gateway: g, method: method, results: make(chan json.RawMessage)}
 	s.ctx, s.fail = context.WithCancelCause(ctx)
+	for _, option := range options {
+		if found, ok := option.(grpc.PeerCallOption); ok {
+			s.server = found.PeerAddr
+		}
+	}
 	if g.protocol == "websocket" {
 		socket, response, err := g.websocket.DialContext(ctx, g.url("ws", method), g.header())
 		if err != nil && response != nil {
@@ -184,14 +193,22 @@ func (s *gatewayStream) SendMsg(message any) error {
 		create.WatchId = s.watchIDs.Add(1) // the server would assign 0 in every request
 	}
 	go func() {
-		body, err := s.post(s.ctx, s.method, message)
+		var server peer.Peer
+		body, err := s.post(s.ctx, s.method, message, &server)
 		if err != nil {
 			time.Sleep(200 * time.Millisecond)
 			s.fail(err)
 			return
 		}
 		defer body.Close()
-		s.receive(json.NewDecoder(body).Decode, isWatch)
+		decoder := json.NewDecoder(body)
+		s.receive(func(line any) error {
+			err := decoder.Decode(line)
+			if err != nil { // a slow link may learn only long after a restart that it ended the stream
+				s.blame.Do(func() { *s.server = server })
+			}
+			return err
+		}, isWatch)
 		io.Copy(io.Discard, body) // so that the connection is reused
 	}()
 	return nil
