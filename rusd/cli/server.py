@@ -30,7 +30,7 @@ class ServerCommand(LazyGroup):
             return super().parse_args(ctx, args)
         if args and not args[0].startswith("-"):
             exit_with_config_error(
-                ConfigError(f"'{args[0]}' is not a valid flag{self._suggest_command(args[0])}")
+                ConfigError(f"'{args[0]}' is not a valid flag{self._suggest_command(ctx, args[0])}")
             )
         try:
             flags = parse_command_line(args)
@@ -55,7 +55,7 @@ class ServerCommand(LazyGroup):
         )
         return [*general, *map(_completion_option, FLAGS.values())]
 
-    def _suggest_command(self, word: str) -> str:
+    def _suggest_command(self, ctx: click.Context, word: str) -> str:
         """Returns a hint to append to the error for the unknown command `word`: "did you mean" with
         the most similar command, or a pointer to --help.
         """
@@ -65,14 +65,19 @@ class ServerCommand(LazyGroup):
 
         if word in ("serve", "server", "start", "run"):
             return "; the server has no subcommand: run `rusd`, followed only by flags"
-        commands = {name: f"rusd {name}" for name in self.lazy_subcommands}
-        commands = {name: f"rusd ctl {name}" for name in ctl.lazy_subcommands} | commands
+        commands = {name: f"rusd ctl endpoint {name}" for name in ("status", "health")}
+        commands |= {name: f"rusd ctl {name}" for name in ctl.lazy_subcommands}
+        commands |= {name: f"rusd {name}" for name in self._visible_commands(ctx)}
         matches = get_close_matches(word, commands, 1)
         return (
             f"; did you mean `{commands[matches[0]]}`?"
             if matches
             else "; `rusd --help` lists commands"
         )
+
+    def _visible_commands(self, ctx: click.Context) -> dict[str, click.Command]:
+        commands = {name: self.get_command(ctx, name) for name in self.lazy_subcommands}
+        return {name: each for name, each in commands.items() if each and not each.hidden}
 
     def format_usage(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         formatter.write_usage(ctx.command_path, "[flags] | COMMAND [options]")
@@ -82,8 +87,7 @@ class ServerCommand(LazyGroup):
             formatter.write_dl(
                 [
                     (name, each.get_short_help_str(100))
-                    for name in self.lazy_subcommands
-                    if (each := self.get_command(ctx, name)) is not None and not each.hidden
+                    for name, each in self._visible_commands(ctx).items()
                 ]
             )
         with formatter.section("General"):

@@ -6,13 +6,12 @@ names.
 
 import os
 from collections.abc import Callable, Sequence
-from difflib import get_close_matches
 from typing import Any
 
 import click
 from click.core import ParameterSource
 
-from rusd.cli.ctl.errors import CommandError, bad_arguments_error
+from rusd.cli.ctl.errors import CommandError, bad_arguments_error, suggest_similar
 from rusd.cli.ctl.flags import HELP_FLAG, LIST, CtlFlag, split_flags
 from rusd.cli.ctl.global_flags import (
     GLOBAL_FLAG_NAMES,
@@ -185,10 +184,8 @@ class CtlGroup(_EtcdctlSyntax, LazyGroup):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         found = self.get_command(ctx, args[0])
         if found is None and not ctx.resilient_parsing:
-            similar = get_close_matches(args[0], self.list_commands(ctx))
-            hint = "".join(["\n\nDid you mean this?", *(f"\n\t{name}" for name in similar), "\n"])
             error = f'unknown command "{args[0]}" for "{ctx.command_path}"'
-            raise CommandError(error + hint if similar else error)
+            raise CommandError(error + suggest_similar(args[0], self.list_commands(ctx)))
         return found.name if found else None, found, args[1:]
 
 

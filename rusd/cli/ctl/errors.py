@@ -1,5 +1,7 @@
 """Errors of `rusd ctl` commands, with etcdctl's messages and exit codes."""
 
+from collections.abc import Iterable
+from difflib import get_close_matches
 from enum import IntEnum
 from typing import IO, Any
 
@@ -40,6 +42,14 @@ class CtlRequestError(Exception):
         self.text = text
         self.is_member_slow = is_member_slow
         """Whether the request timed out although a member is reachable."""
+
+
+def suggest_similar(word: str, known: Iterable[str], prefix: str = "") -> str:
+    """Returns the lines to append to an error about the unknown `word`, with those of the `known`
+    words that resemble it, each after `prefix`. Returns "" if there are none.
+    """
+    similar = "".join(f"\t{prefix}{each}\n" for each in get_close_matches(word, list(known)))
+    return f"\n\nDid you mean this?\n{similar}" if similar else ""
 
 
 def bad_arguments_error(text: str) -> CommandError:

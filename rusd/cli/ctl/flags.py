@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 
 import click
 
-from rusd.cli.ctl.errors import CommandError
+from rusd.cli.ctl.errors import CommandError, suggest_similar
 from rusd.config.go_literals import parse_bool, parse_duration, parse_int, quote
 
 
@@ -151,7 +151,9 @@ def _parse_long_flag(
     name, equals, value = arg.partition("=")
     flag = known.get(name)
     if flag is None:
-        raise CommandError(f"unknown flag: {name}")
+        # Without the dashes, which would make all flags look alike.
+        names = (each[2:] for each in known if each.startswith("--"))
+        raise CommandError(f"unknown flag: {name}{suggest_similar(name[2:], names, '--')}")
     return flag, value if equals else _take_value(flag, remaining, name)
 
 

@@ -144,6 +144,9 @@ def test_unwritable_log_output_fails_with_one_line(tmp_path: Path) -> None:
     [
         ("healthchek", "rusd healthcheck"),
         ("put", "rusd ctl put"),
+        ("status", "rusd ctl endpoint status"),
+        ("health", "rusd ctl endpoint health"),
+        ("statefulsets", "rusd ctl endpoint status"),  # not the hidden `rusd statefulset`
         ("serve", "run `rusd`, followed only by flags"),
         ("--data-dri=x", "--data-dir"),
         ("xyzzy", "rusd --help"),
@@ -155,6 +158,14 @@ def test_mistyped_argument_gets_a_one_line_suggestion(typed: str, meant: str) ->
     assert result.exit_code in (1, 2)
     assert meant in result.stderr
     assert result.stderr.count("\n") == 1
+
+
+@pytest.mark.parametrize(
+    ("typed", "hint"), [("--prefx", "\nDid you mean this?\n\t--prefix\n\n"), ("--bogus", "")]
+)
+def test_mistyped_ctl_flag_gets_a_suggestion_below_etcdctls_error(typed: str, hint: str) -> None:
+    result = run_in_process("ctl", "get", "shop", typed)
+    assert result.stderr == f"Error: unknown flag: {typed}\n{hint}"
 
 
 @contextmanager
