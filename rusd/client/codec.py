@@ -142,8 +142,12 @@ class Codec:
     def _encode_compare(self, compare: Compare) -> rpc.Compare:
         if not isinstance(compare, Compare):
             raise TypeError(f"expected a Compare, not {type(compare).__name__}")
-        if compare.target not in _COMPARE_TARGETS or compare.operator not in _COMPARE_OPERATORS:
-            raise ValueError(f"cannot compare {compare.target!r} with {compare.operator!r}")
+        for given, known in (
+            (compare.target, _COMPARE_TARGETS),
+            (compare.operator, _COMPARE_OPERATORS),
+        ):
+            if given not in known:
+                raise ValueError(f"cannot compare with {given!r}: use one of {', '.join(known)}")
         codec = Codec(b"") if compare.absolute else self
         key, end = codec.key_range(compare.key, prefix=compare.prefix, end=compare.end)
         operand: Any = compare.operand

@@ -5,7 +5,7 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequenc
 from contextlib import suppress
 from hashlib import sha256
 from random import SystemRandom
-from typing import Final, TypeVar, Unpack
+from typing import Final, Literal, TypeVar, Unpack
 
 from rusd.client import errors, methods
 from rusd.client.clock import monotonic, wall_time
@@ -123,13 +123,17 @@ class Store:
         revision: int = 0,
         serializable: bool = False,
         timeout: float | None = None,
+        prefix: Literal[False] = False,
     ) -> KeyValue | None:
         """Returns a key, or None if it does not exist.
 
         Args:
             revision: Read the key as it was at this revision. Raises CompactedError if too old.
             serializable: Read the member's local copy, which needs no quorum but may be stale.
+            prefix: Not supported, because this method returns one key. Use `get_prefix`.
         """
+        if prefix:
+            raise TypeError("get() returns one key: use get_prefix() for the keys with a prefix")
         key = self._codec.key(key)
         request = rpc.RangeRequest(key=key, revision=revision, serializable=serializable)
         found = (await self._transport.call(methods.RANGE, request, timeout)).kvs

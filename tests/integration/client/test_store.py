@@ -270,6 +270,15 @@ def test_put_with_a_ttl_attaches_a_new_lease(db: Client) -> None:
         db.put("k", "v", ttl=0)
 
 
+def test_common_mistakes_name_the_right_spelling(db: Client) -> None:
+    with pytest.raises(TypeError, match="get_prefix"):
+        db.get("k", prefix=True)  # type: ignore[arg-type]
+    with pytest.raises(ValueError, match="use one of ==, !="):
+        db.txn([Compare("k", "value", "=", "v")])  # type: ignore[arg-type]
+    with pytest.raises(ValueError, match="use one of value, version"):
+        db.txn([Compare("k", "mod", "==", 1)])  # type: ignore[arg-type]
+
+
 def test_update_many_backs_off_and_repeats_if_a_key_that_it_only_read_changes(
     db: Client, member: Member, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
