@@ -155,8 +155,8 @@ def _delete_config(member: Member) -> int:
         revision = int(response["header"]["revision"])
         click.echo(f"deleted {response['deleted']} keys under {_CONFIG_PREFIX}")
         _wait_for_backup(gateway, revision)
-    url = f"{member.client_url}/console#/history/{_CONFIG_PREFIX}"
-    click.echo(f'see them in the backup, with "Previous change":  {click.style(url, bold=True)}')
+    url = f"{member.client_url}/console#/history/{_CONFIG_PREFIX}?revision={revision - 1}"
+    click.echo(f"see them in the backup:  {click.style(url, bold=True)}")
     return revision - 1
 
 

@@ -58,16 +58,16 @@ def terminal() -> Iterator[Terminal]:
 def test_demo_restores_a_deleted_prefix(terminal: Terminal, open_page: OpenPage) -> None:
     terminal.wait_for_output("q: quit")
     os.write(terminal.fd, b"d")
-    url = terminal.wait_for_output(r"http://\S+#/history/config/")[0]
+    url = terminal.wait_for_output(r"http://\S+#/history/config/\?revision=\d+")[0]
     page = open_page(url)
     status = page.get_by_role("status").filter(has_text="revision")
-    expect(status).to_contain_text(", 0 keys")
-    page.get_by_role("button", name="Previous change").click()
     expect(status).to_contain_text(", 3 keys")
     expect(page.get_by_text(f"--endpoints={url.partition('/console')[0]} restore")).to_be_visible()
+    page.get_by_role("button", name="Next change").click()
+    expect(status).to_contain_text(", 0 keys")
     os.write(terminal.fd, b"r")
     terminal.wait_for_output("restored 3 keys")
-    page.goto(url.replace("history/config/", "keys/config/database"))
+    page.goto(f"{url.partition('#')[0]}#/keys/config/database")
     expect(page.get_by_text("db.internal")).to_be_visible()
 
 

@@ -24,7 +24,7 @@ const toInputTime = (seconds) =>
 	new Date(1000 * seconds - 60000 * new Date(1000 * seconds).getTimezoneOffset()).toISOString().slice(0, 19);
 
 export function mount(page, signal, path) {
-	let prefix = decodePath(path),
+	let prefix = '',
 		target = {}, // {time} or {revision}; empty for the latest point
 		result = null,
 		errorMessage = '',
@@ -164,13 +164,14 @@ export function mount(page, signal, path) {
 		);
 	}
 	signal.addEventListener('abort', () => pendingRequest?.abort());
-	load();
-	return {
-		navigate: (newPath) => {
-			prefix = decodePath(newPath);
-			load();
-		},
-	};
+	// A link may name the point to show, as in `config/?revision=7`. Within a prefix, "?" is percent-encoded.
+	function navigate(newPath) {
+		const [, encodedPrefix, revision] = newPath.match(/^(.*?)(?:\?revision=(\d+))?$/);
+		prefix = decodePath(encodedPrefix);
+		goTo(revision ? { revision: Number(revision) } : target);
+	}
+	navigate(path);
+	return { navigate };
 }
 
 const parsePosition = (response) =>
