@@ -53,6 +53,15 @@ def test_reference_lists_each_documented_metric(pages: Pages) -> None:
     assert {row[0] for row in pages["metrics"]}.issuperset([*documented, "etcd_server_has_leader"])
 
 
+@pytest.mark.extensions
+def test_each_served_metric_of_rusd_is_documented(pages: Pages) -> None:
+    text = (_ROOT / "docs/reference/metrics.md").read_text()
+    documented = {row_cells(row)[0] for row in table_rows(text)}
+    served = {row[0] for row in pages["metrics"] if row[0].startswith("rusd_")}
+    assert served
+    assert not served - documented, "add these to docs/reference/metrics.md"
+
+
 def test_reference_lists_each_method_with_its_gateway_paths(pages: Pages) -> None:
     shown = {(row[0], path) for row in pages["api"] for path in row[1].split("` `")}
     methods = ((route.method.decode().rpartition("/")[2], path) for path, route in ROUTES.items())
