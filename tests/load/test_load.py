@@ -81,11 +81,6 @@ def test_load_test_fails_a_server_with_a_lower_limit(
     assert judge(lambda: limited, lambda: control, _MEMORY_BYTES) is Verdict.FAILED
 
 
-def test_seeds_draw_every_protocol() -> None:
-    drawn = [draw_workload(seed, _MEMORY_BYTES, effort=0.3).protocols for seed in range(40)]
-    assert set().union(*drawn) == {*PROTOCOLS, JSON_OVER_HTTP2}
-
-
 @pytest.mark.parametrize(
     ("kind", "protocol"), [*zip(FAILURE_KINDS, PROTOCOLS, strict=True), ("freeze", JSON_OVER_HTTP2)]
 )

@@ -9,6 +9,7 @@ from tests.load import runner
 from tests.load.judge import Outcome, Verdict, judge
 from tests.load.workload import (
     FAILURE_KINDS,
+    JSON_OVER_HTTP2,
     PROTOCOLS,
     RANGES,
     CpuQuota,
@@ -111,7 +112,7 @@ def test_clients_of_each_protocol_fail_in_each_way() -> None:
     found = {
         (each.kind, each.protocol) for each in failures if each and each.failing < each.clients
     }
-    assert found == set(product(FAILURE_KINDS, PROTOCOLS))
+    assert found == set(product(FAILURE_KINDS, (*PROTOCOLS, JSON_OVER_HTTP2)))
 
 
 @pytest.mark.medium
