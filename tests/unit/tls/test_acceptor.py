@@ -344,15 +344,16 @@ async def test_handshakes_that_wait_for_their_clients_do_not_delay_a_new_client(
     listener = Listener("127.0.0.1", 0, factory, max_accepts=tls.acceptor.max_accepts)
     tls.port = listener.address[1]
     await listener.start()
-    clients = []
+    pending = tls.acceptor._pending_handshakes
+    clients: list[asyncio.StreamWriter] = []
     for _ in range(other_count):
         reader, writer = await asyncio.open_connection(*listener.address)
         clients.append(writer)
         if others == "stall after their hello":
             writer.write(client_hello(certs))
             assert await asyncio.wait_for(reader.read(1), TIMEOUT_S)
-    await until(lambda: len(tls.acceptor._pending_handshakes) >= 9, "the others are accepted")
-    assert tls.acceptor.max_accepts()
+        await until(lambda: len(pending) == min(len(clients), limits.max_pending), "it is accepted")
+        assert tls.acceptor.max_accepts()
     assert not await is_rejected(tls, client_context(certs))
     assert bool(logs.entries("warn")) == (other_count >= limits.max_pending)
     listener.close()
