@@ -29,8 +29,9 @@ from rusd.node.proposer import Proposer
 from rusd.node.read_barrier import ReadScope
 from rusd.node.role import RoleAvailability
 from rusd.pb import rpc_pb2 as rpc
+from rusd.runtime.fair_semaphore import FairSemaphore
 from rusd.runtime.log import Logger
-from rusd.runtime.tasks import BackgroundTasks
+from rusd.runtime.tasks import BackgroundTasks, run_steps
 from rusd.statemachine.apply_auth import AuthApplier
 from rusd.statemachine.entry import RequestKind
 from rusd.wire.address import client_network
@@ -64,6 +65,10 @@ class AuthService:
         self._hasher = hasher
         self._log = log
         self._tasks = BackgroundTasks()
+        self._signing_slot = FairSemaphore(1)
+        """A JWT's signature can take milliseconds. Without this slot, one client's logins could
+        occupy every core, and those of other users would wait behind them.
+        """
 
     def rpcs(self) -> list[Rpc]:
         """Returns the service's RPCs."""
@@ -246,7 +251,8 @@ class AuthService:
                 self._log.warn("invalid authentication was requested", user=logged_name)
             raise
         if tokens.signs_tokens:
-            token = await asyncio.to_thread(tokens.sign, AuthIdentity(name, revision))
+            signing = self._tasks.run(asyncio.to_thread, tokens.sign, AuthIdentity(name, revision))
+            token = await run_steps(self._signing_slot.run((name, caller.remote), signing))
             header = self._pipeline.header()
             caller.reply(tag, header + rpc.AuthenticateResponse(token=token).SerializeToString())
             return
@@ -268,11 +274,13 @@ class AuthService:
         password was valid. Raises `AuthError`.
         """
         hashed = self._password_hash(name)
-        is_match = await self._hasher.verify(password, hashed, source)
-        if hashed is None:
-            raise AuthFailedError
         availability = self._availability
+        # While the primary checks each login, only bcrypt's rate here protects it from a flood.
+        use_cache = not availability.are_passwords_outdated
+        is_match = await self._hasher.verify(password, hashed, source, use_cache=use_cache)
         await availability.poll_users()
+        if hashed is None:  # only now, or a standby would reject unknown users sooner
+            raise AuthFailedError
         revision = None
         # Safety: a password that the primary has replaced must not log in here.
         if availability.are_passwords_outdated:  # only on a standby

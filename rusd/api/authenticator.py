@@ -1,6 +1,7 @@
 """Identifies the user behind a call by its token or client certificate, while auth is enabled."""
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -95,9 +96,13 @@ class StreamIdentity:
     def identity(self) -> AuthIdentity | None:
         """Returns the stream's user name with the current auth revision, or None if the client is
         anonymous. Raises `InvalidAuthTokenError`.
+
+        Each call counts as a use of the stream's token. Otherwise the token of a client that only
+        renews a lease would expire, and some client libraries never log in again.
         """
         store = self._authenticator.store
         if self.user_name:
+            self._authenticator.extend_token(self._stream.head)
             return store.identity(self.user_name)
         identity = self._authenticator.identify_stream(self._stream)
         # A JWT with an older auth revision may predate the user's current password.
@@ -338,6 +343,13 @@ class Authenticator:
             else:
                 self._token_cache.add(token, identity)
         return identity
+
+    def extend_token(self, head: RequestHeaders) -> None:
+        """Restarts the TTL of a call's simple token, if that token is still valid."""
+        token = _token_of(head)
+        if token is not None and not self._auth_applier.tokens.signs_tokens:
+            with suppress(AuthError, TokenAheadError):
+                self._identify_token(token, head.path)
 
     def user_of(self, connection: ClientIdentity, head: RequestHeaders) -> str:
         """Returns the name of a call's user, or "" if it has no valid one."""

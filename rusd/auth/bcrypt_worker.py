@@ -5,6 +5,9 @@ is `[job ID, whether the password matches]` for a hash, `[job ID, new hash]` for
 ID, null, message]` for an error. A line `[]` means that a thread is ready for another job. The
 process exits when stdin closes, that is, when the member exits.
 
+Only failed checks are throttled. The member remembers a password that has matched, so successful
+checks cannot become a flood, and a fleet of different users needs them to be fast.
+
 Threads inside the member would stall its event loop on a busy machine. When such a thread requests
 the GIL, the event loop releases it and waits until the thread has run, but the thread must first
 wait for a CPU behind all other work.
@@ -44,7 +47,7 @@ its CPU time by this factor.
 
 
 class HashCpuBudget:
-    """A token bucket of CPU time for one thread, so that a login flood cannot starve other work."""
+    """A token bucket for one thread's failed checks, so that guessing cannot starve other work."""
 
     def __init__(self, now: float, only_bursts: bool) -> None:
         """Starts with a full budget. Normally a hash is charged only if it competed with other work
@@ -87,10 +90,12 @@ def _worker_loop(jobs: "SimpleQueue[bytes]", only_bursts: bool) -> None:
         line = jobs.get()
         started_at = time.monotonic()
         cpu_time_before = time.thread_time()
-        _write_reply(_run_job(*json.loads(line)))
+        reply = _run_job(*json.loads(line))
+        _write_reply(reply)
         now = time.monotonic()
         cpu_time_s = time.thread_time() - cpu_time_before
-        time.sleep(budget.charge(now, now - started_at, cpu_time_s))
+        has_failed = not reply[1]
+        time.sleep(budget.charge(now, now - started_at, cpu_time_s) if has_failed else 0)
 
 
 def _run_job(job_id: int, password: str, hash_or_cost: str | int) -> list[object]:

@@ -36,6 +36,7 @@ _DECODE_OPTIONS: Final[Options] = {
     "verify_iss": False,
     "verify_sub": False,
     "verify_jti": False,
+    "verify_iat": False,
 }
 
 

@@ -1,18 +1,29 @@
 """Hashes passwords with bcrypt in a worker process, so that the event loop never blocks on it.
 
-A hash takes tens of milliseconds by design. A short burst of logins may use all cores, even on a
-busy machine. A sustained flood gets only a small share of contended CPU time (see
-`rusd.auth.bcrypt_worker`). Logins wait in fair order until their callers are cancelled.
+A hash takes tens of milliseconds by design, so a fleet of clients that log in together would wait
+for minutes. The hasher therefore remembers each password that has matched (decision 0010).
+
+A fast response to a right password must not reveal the wrong ones for free. Otherwise an attacker
+could guess at the network's speed, by abandoning every login that gets no response at once. So all
+logins wait in one fair queue until a bcrypt thread is idle, and only then is the password looked
+up. A password that is not found occupies that thread for a whole hash, even if its caller leaves.
+A login that is abandoned earlier has never been looked up, and tells its caller nothing.
+
+A sustained flood of wrong passwords gets only a small share of contended CPU time (see
+`rusd.auth.bcrypt_worker`).
 """
 
 import asyncio
+import hmac
 import json
+import secrets
 from collections import deque
 from contextlib import closing, suppress
 from itertools import count
 from typing import Any, Final, NamedTuple, cast
 
 from rusd.auth.errors import PasswordTooLongError
+from rusd.auth.token_cache import TokenCache
 from rusd.runtime.fair_queue import FairQueue
 from rusd.runtime.worker_process import WorkerProcess
 
@@ -35,6 +46,13 @@ _MAX_PASSWORD_BYTES: Final = 72
 """bcrypt ignores the bytes beyond this length."""
 
 _HASH_COST_S: Final = 0.05
+"""What the fair queue charges for one hash."""
+_CACHE_HIT_COST_S: Final = 0.0002
+"""What the fair queue charges for a remembered password: the event loop's time for a login."""
+_FAILURE_COST_S: Final = 7 * _HASH_COST_S
+"""The further charge for a wrong password, after which a throttled thread sleeps this long. Without
+the charge, each honest login that needs a hash would wait for one such sleep.
+"""
 _ADMIN_SOURCE: Final = LoginSource("administrator", "")
 """The source of the jobs that set a password."""
 
@@ -45,6 +63,8 @@ class _HashJob(NamedTuple):
     job_id: int
     line: bytes
     source: LoginSource
+    cache_key: bytes | None
+    """The key of a login's password in the cache, or None if the job must run bcrypt."""
 
 
 class PasswordHasher:
@@ -61,6 +81,19 @@ class PasswordHasher:
         self._admin_jobs: deque[_HashJob] = deque()
         """Jobs for passwords that are being set. They take priority over logins."""
         self._login_jobs: FairQueue[_HashJob] = FairQueue()
+        self._running_jobs: dict[int, _HashJob] = {}
+        """The jobs that the worker process has, by job ID. Their callers may have left."""
+        self._cache_secret = secrets.token_bytes(32)
+        self._matches: TokenCache[None] = TokenCache()
+        """The cache keys of the passwords that bcrypt has accepted."""
+        self._failing_sources: TokenCache[None] = TokenCache()
+        """The sources whose last hash did not match. They do not get the cache, so that a guesser
+        waits for a whole hash even when a guess is right.
+        """
+        self._recent_cache_hits = 0
+        """The logins that the cache has served in this event loop iteration. Each counts as a busy
+        thread, or a flood of such logins would make the iterations long for all other clients.
+        """
         self._idle_threads = 0
         self._worker: WorkerProcess | None = None
         self._worker_input: asyncio.StreamWriter | None = None
@@ -79,17 +112,27 @@ class PasswordHasher:
             bool, await self._submit(None, password.encode(), hashed.decode())
         )
 
-    async def verify(self, password: str, hashed: bytes | None, source: LoginSource) -> bool:
+    async def verify(
+        self, password: str, hashed: bytes | None, source: LoginSource, *, use_cache: bool = True
+    ) -> bool:
         """Returns whether a login's password matches a hash.
 
         With None (unknown user) or b"" (no password) it returns False after the same amount of
-        work.
+        work. Without `use_cache`, it runs bcrypt even for a password that has matched before.
         """
         # As in etcd, a login may have a longer password, whose excess bytes are ignored.
         encoded = password.encode()[:_MAX_PASSWORD_BYTES]
-        return cast(
-            bool, await self._submit(source, encoded, (hashed or self._dummy_hash).decode())
-        )
+        hashed = hashed or self._dummy_hash
+        cache_key = self._cache_key(encoded, hashed) if use_cache else None
+        return cast(bool, await self._submit(source, encoded, hashed.decode(), cache_key))
+
+    def _cache_key(self, password: bytes, hashed: bytes) -> bytes:
+        """Returns a digest of all that bcrypt's result depends on. A changed password has another
+        hash, so an entry of the cache never needs to be invalidated.
+        """
+        # Safety: without the length, other pairs would have the same concatenation, and log in.
+        message = b"%d:%b%b" % (len(hashed), hashed, password)
+        return hmac.digest(self._cache_secret, message, "sha256")
 
     def stop(self) -> None:
         """Terminates the worker process, and cancels all waiting callers."""
@@ -101,12 +144,16 @@ class PasswordHasher:
             future.cancel()
 
     async def _submit(
-        self, source: LoginSource | None, password: bytes, hash_or_cost: str | int
+        self,
+        source: LoginSource | None,
+        password: bytes,
+        hash_or_cost: str | int,
+        cache_key: bytes | None = None,
     ) -> object:
         """Queues a job and awaits its result. `source` is None for a password that is being set."""
         job_id = next(self._job_ids)
         line = json.dumps([job_id, password.hex(), hash_or_cost]).encode() + b"\n"
-        job = _HashJob(job_id, line, source or _ADMIN_SOURCE)
+        job = _HashJob(job_id, line, source or _ADMIN_SOURCE, cache_key)
         if source is None:
             self._admin_jobs.append(job)
         else:
@@ -141,19 +188,35 @@ class PasswordHasher:
         finally:
             self._worker = self._worker_input = self._worker_task = None
             self._idle_threads = 0
+            self._running_jobs.clear()
 
     def _dispatch_jobs(self) -> None:
+        # Safety: a lookup without an idle thread would test a guess without paying for a hash.
         while (
-            self._idle_threads
+            self._idle_threads > self._recent_cache_hits
             and (self._admin_jobs or len(self._login_jobs))
             and self._worker_input is not None
             and not self._worker_input.is_closing()
         ):
             job = self._admin_jobs.popleft() if self._admin_jobs else self._login_jobs.pop()
-            if job.job_id in self._futures:  # else the caller was cancelled
+            future = self._futures.get(job.job_id)
+            if future is None or future.done():
+                continue  # the caller was cancelled
+            is_failing = str(job.source) in self._failing_sources.entries
+            if not is_failing and job.cache_key in self._matches.entries:
+                self._login_jobs.charge(job.source, _CACHE_HIT_COST_S)
+                self._recent_cache_hits += 1
+                future.get_loop().call_soon(self._end_cache_hit)
+                future.set_result(True)
+            else:
                 self._login_jobs.charge(job.source, _HASH_COST_S)
                 self._idle_threads -= 1
+                self._running_jobs[job.job_id] = job
                 self._worker_input.write(job.line)
+
+    def _end_cache_hit(self) -> None:
+        self._recent_cache_hits -= 1
+        self._dispatch_jobs()
 
     def _on_reply(self, line: bytes) -> None:
         response = json.loads(line)
@@ -162,6 +225,10 @@ class PasswordHasher:
             self._dispatch_jobs()
             return
         job_id, result, *errors = response
+        # The result counts even if its caller has left: a client that has timed out will retry.
+        job = self._running_jobs.pop(job_id)
+        if job.source is not _ADMIN_SOURCE:
+            self._record_login(job, is_match=result is True)
         future = self._futures.get(job_id)
         if future is None or future.done():
             return
@@ -169,6 +236,16 @@ class PasswordHasher:
             future.set_exception(ValueError(errors[0]))
         else:
             future.set_result(result)
+
+    def _record_login(self, job: _HashJob, *, is_match: bool) -> None:
+        # Safety: only a password that bcrypt has accepted may be remembered.
+        if not is_match:
+            self._failing_sources.add(str(job.source), None)
+            self._login_jobs.charge(job.source, _FAILURE_COST_S)
+            return
+        self._failing_sources.entries.pop(str(job.source), None)
+        if job.cache_key is not None and job.cache_key not in self._matches.entries:
+            self._matches.add(job.cache_key, None)
 
     def _fail_all(self, error: OSError) -> None:
         """Fails all waiting callers. The next job starts a new worker process."""

@@ -15,7 +15,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from hashlib import sha256
 from struct import Struct
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol, TypeAlias
 
 from rusd.auth.errors import AuthFailedError, InvalidAuthTokenError
 from rusd.auth.store import AuthIdentity, AuthStore
@@ -27,12 +27,18 @@ DEFAULT_TOKEN_TTL_S: Final = 300
 _SECRET_ALPHABET: Final = string.ascii_letters
 _SECRET_LENGTH: Final = 16
 _LOG_INDEX_PATTERN: Final = re.compile(r"[1-9][0-9]{0,19}")
-_TOKEN_BYTES: Final = 250
+_TOKEN_BYTES: Final = 500
 """The approximate memory of a token. When the tokens fill their share of the member's memory, the
-least recently used are evicted before they expire.
+user who has the most loses the least recently used one before it expires. So a client that logs in
+for every request cannot evict the tokens of other users.
 """
+_MAX_PURGED_PER_LOGIN: Final = 100
+"""A flood of logins leaves more expired tokens than one event loop iteration can remove."""
 
 _RECORD_HEADER: Final = Struct(">32s32s")
+
+_TokenKey: TypeAlias = tuple[bytes, int]
+"""The digest of a token's secret, and the log index of its login."""
 
 
 class TokenAheadError(Exception):
@@ -136,10 +142,10 @@ class SimpleTokens:
         self._clock = clock
         self._max_tokens = plan_memory().min_share_bytes // _TOKEN_BYTES
         self._ttl = ttl
-        self._tokens: OrderedDict[tuple[bytes, int], tuple[str, float]] = OrderedDict()
-        """Maps (digest of the secret, log index of the login) to (user, expiry time) for each
-        token, in order of expiry.
-        """
+        self._tokens: OrderedDict[_TokenKey, tuple[str, float]] = OrderedDict()
+        """The user and the expiry time of each token, in order of expiry."""
+        self._keys_by_user: dict[str, OrderedDict[_TokenKey, None]] = {}
+        """The keys of `_tokens` for each user who has any, in the same order."""
 
     def resolve(self, token: str) -> AuthIdentity:
         secret, dot, text = token.partition(".")
@@ -156,6 +162,7 @@ class SimpleTokens:
         user = found[0]
         self._tokens[key] = (user, now + self._ttl)
         self._tokens.move_to_end(key)
+        self._keys_by_user[user].move_to_end(key)
         return self._store.identity(user)
 
     def sign(self, _: AuthIdentity) -> str:
@@ -163,20 +170,31 @@ class SimpleTokens:
 
     def add(self, login: TokenRecord, index: int) -> None:
         now = self._clock()
-        tokens = self._tokens
-        while tokens:
-            oldest = next(iter(tokens.values()))
-            if oldest[1] > now and len(tokens) < self._max_tokens:
+        key = (login.secret_digest, index)
+        self._tokens[key] = (login.user, now + self._ttl)
+        self._keys_by_user.setdefault(login.user, OrderedDict())[key] = None
+        for _ in range(_MAX_PURGED_PER_LOGIN):
+            oldest, (_user, expires_at) = next(iter(self._tokens.items()))
+            if expires_at > now or oldest == key:
                 break
-            tokens.popitem(last=False)
-        tokens[login.secret_digest, index] = (login.user, now + self._ttl)
+            self._remove(oldest)
+        if len(self._tokens) > self._max_tokens:
+            self._remove(next(iter(max(self._keys_by_user.values(), key=len))))
+
+    def _remove(self, key: _TokenKey) -> None:
+        user, _ = self._tokens.pop(key)
+        keys = self._keys_by_user[user]
+        del keys[key]
+        if not keys:
+            del self._keys_by_user[user]
 
     def revoke_user(self, user: str) -> None:
-        for key in [key for key, (owner, _) in self._tokens.items() if owner == user]:
+        for key in self._keys_by_user.pop(user, ()):
             del self._tokens[key]
 
     def clear(self) -> None:
         self._tokens.clear()
+        self._keys_by_user.clear()
 
 
 def new_secret(auth_revision: int = 0) -> str:

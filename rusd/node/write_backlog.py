@@ -45,6 +45,9 @@ def _flow(request: EntryRequest) -> Flow:
     # Safety: a flood of client writes must not delay the member's own requests.
     if request.kind == RequestKind.LEASE_CHECKPOINT or request.caller.identity is MEMBER_IDENTITY:
         return _MEMBER_FLOW
+    if request.kind == RequestKind.AUTHENTICATE:
+        # A login has no identity yet. As an anonymous write, it would give its user a second share.
+        return request.parsed.user, request.caller.remote
     return flow_of(request.caller)
 
 

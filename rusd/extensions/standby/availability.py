@@ -7,7 +7,7 @@ from rusd.auth.store import AuthIdentity
 from rusd.extensions.standby import errors
 from rusd.extensions.standby.context import StandbyContext
 from rusd.extensions.standby.monitor import RemoteMonitor, why_not_primary
-from rusd.extensions.standby.users import accepts_token, log_in_to_primary, poll_users
+from rusd.extensions.standby.users import UserPoller, accepts_token, log_in_to_primary
 from rusd.pb import standby_pb2 as pb
 from rusd.wire.grpc import Status
 
@@ -40,6 +40,7 @@ class Availability:
         self._monitor = monitor
         self._now = context.environment.now
         self._context = context
+        self._user_poller = UserPoller(context, monitor)
         self._changed_at = self._now()
         self.rejection_status: Status | None = None
         """Why some calls cannot be served now; None if all can."""
@@ -107,7 +108,7 @@ class Availability:
 
     async def poll_users(self) -> None:
         """See `RoleAvailability.poll_users`."""
-        await poll_users(self._context, self._monitor)
+        await self._user_poller.poll()
 
     async def log_in_to_primary(self, name: str, password: str) -> int | None:
         """See `RoleAvailability.log_in_to_primary`."""

@@ -5,6 +5,7 @@ hashes exist only in a snapshot. Until that has arrived, the source decides on e
 earlier tokens only renew leases: the API does not show whose password has changed.
 """
 
+import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
@@ -139,13 +140,33 @@ def _newest_revision(context: StandbyContext, monitor: RemoteMonitor) -> int:
     return max(context.auth_version, monitor.auth_version)[0]
 
 
-async def poll_users(context: StandbyContext, monitor: RemoteMonitor) -> None:
-    """Implements `RoleAvailability.poll_users`."""
-    if _source_for_logins(context, monitor) is not None:
-        # Learn the source's latest auth revision before a login. Otherwise an earlier change that
-        # this member notices only afterwards would invalidate the new token.
-        with suppress(StandbyError):
-            await monitor.observe()
+class UserPoller:
+    """Observes the source for logins, which would otherwise miss a recent change of its users.
+
+    Logins share observations, and one runs at a time, so a flood costs the source one reader.
+    """
+
+    def __init__(self, context: StandbyContext, monitor: RemoteMonitor) -> None:
+        self._context = context
+        self._monitor = monitor
+        self._lock = asyncio.Lock()
+        self._last_started = 0
+        """The number of the latest poll that has begun."""
+        self._last_finished = 0
+        """The number of the latest poll that has ended without being cancelled."""
+
+    async def poll(self) -> None:
+        """Implements `RoleAvailability.poll_users`."""
+        started_before = self._last_started
+        async with self._lock:
+            # Safety: a poll that began before this login may have missed a password change.
+            if self._last_finished > started_before:
+                return
+            self._last_started += 1
+            if _source_for_logins(self._context, self._monitor) is not None:
+                with suppress(StandbyError):
+                    await self._monitor.observe()
+            self._last_finished = self._last_started
 
 
 async def log_in_to_primary(

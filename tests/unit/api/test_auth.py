@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -198,6 +199,39 @@ async def test_login_fails_if_user_is_deleted_during_password_check(
         assert await login == errors.AUTH_FAILED
 
 
+@pytest.mark.parametrize("signs", [False, True])
+@pytest.mark.parametrize(
+    "changes",
+    [
+        [AuthUserChangePasswordRequest(name="alice", password="other")],
+        [AuthUserChangePasswordRequest(name="alice")],
+        [AuthUserDeleteRequest(name="alice")],
+        [AuthUserDeleteRequest(name="alice"), AuthUserAddRequest(name="alice", password="other")],
+    ],
+)
+async def test_remembered_password_is_rejected_after_a_change(
+    signs: bool, changes: list[Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """One login has found its password in the cache just before the change, and one comes later."""
+    async with auth_service(tmp_path) as service:
+        await service.call_all_ok(*CREATE_ROOT, *CREATE_ALICE, ENABLE)
+        if signs:
+            service.authority.activate_tokens(FakeSigningTokens("key"))
+        assert isinstance(await service.log_in("alice", "secret"), AuthenticateResponse)
+        assert await service.log_in("root", "secret") == errors.AUTH_FAILED
+        verify = service.passwords.verify
+
+        async def verify_and_change(*arguments: Any, **options: bool) -> bool:
+            assert await verify(*arguments, **options)
+            await service.call_all_ok(*changes, user="root")
+            return True
+
+        with monkeypatch.context() as patch:
+            patch.setattr(service.passwords, "verify", verify_and_change)
+            assert await service.log_in("alice", "secret") == errors.AUTH_FAILED
+        assert await service.log_in("alice", "secret") == errors.AUTH_FAILED
+
+
 async def test_login_flood_waits_without_blocking_others(tmp_path: Path) -> None:
     async with auth_service(tmp_path) as service:
         await service.call_all_ok(*CREATE_ROOT, ENABLE)
@@ -278,6 +312,32 @@ async def test_signed_token_login_writes_no_log_entry(tmp_path: Path) -> None:
         assert service.member.raw_node.last_index == before
 
 
+async def test_login_overtakes_another_users_flood_of_signatures(tmp_path: Path) -> None:
+    signed: list[str] = []
+    may_sign = threading.Event()
+
+    class SlowTokens(NoTokens):
+        def sign(self, identity: AuthIdentity) -> str:
+            signed.append(identity.user)
+            assert may_sign.wait(60)
+            return "token"
+
+    async with auth_service(tmp_path) as service:
+        await service.call_all_ok(*CREATE_ROOT, *CREATE_ALICE, ENABLE)
+        service.authority.activate_tokens(SlowTokens())
+        passwords = service.passwords
+        logins = [asyncio.ensure_future(service.log_in("alice", "secret")) for _ in range(50)]
+        try:
+            await until(lambda: signed and not passwords._futures, "the flood is checked")
+            logins.append(asyncio.ensure_future(service.log_in("root", "root")))
+            await until(lambda: len(passwords._matches.entries) == 2, "root's login is checked")
+            await until(lambda: not passwords._futures, "root's login waits for its signature")
+        finally:
+            may_sign.set()
+        await asyncio.gather(*logins)
+        assert signed.index("root") < 10
+
+
 @pytest.mark.medium
 async def test_lagging_member_sees_acknowledged_users(cluster: InProcessCluster) -> None:
     leader, follower, _ = map(AuthHarness, cluster)
@@ -326,7 +386,7 @@ async def test_logins_of_unknown_users_share_one_queue_per_address(
 ) -> None:
     sources: list[LoginSource] = []
 
-    async def verify(_password: str, _hashed: bytes | None, source: LoginSource) -> bool:
+    async def verify(_password: str, _hashed: bytes | None, source: LoginSource, **_: bool) -> bool:
         sources.append(source)
         return False
 

@@ -6,6 +6,8 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, cast
 
+import pytest
+
 from rusd.api import errors
 from rusd.auth.simple_tokens import NoTokens, SimpleTokens, TokenRecord, secret_digest
 from rusd.auth.store import AuthIdentity
@@ -35,6 +37,7 @@ from tests.support.users import (
     WRITE,
     AuthUsers,
     IdentifiedClient,
+    accepts_token,
 )
 
 ALL_CALLERS = (None, *USER_PERMISSIONS, "root")
@@ -315,6 +318,29 @@ async def test_enabling_auth_ends_anonymous_streams(
         assert harness.keep_alive(known, LEASE_OF_Z) == [errors.PERMISSION_DENIED]
         lessor = harness.member.lessor
         assert lessor.seconds_left(lessor.get(LEASE_OF_Z)) == 999, "it was not renewed"
+
+
+@pytest.mark.parametrize("is_watch", [False, True])
+async def test_each_request_on_a_stream_extends_its_token(tmp_path: Path, is_watch: bool) -> None:
+    async with enforcing_member(tmp_path) as harness:
+        member = harness.member
+        now = 0.0
+        replica = member.replica
+        authority = member.applier.auth_applier
+        tokens = SimpleTokens(authority.store, lambda: replica.applied_index, lambda: now, 300)
+        authority.activate_tokens(tokens)
+        tokens.add(TokenRecord("both", secret_digest("letters"), b""), replica.applied_index)
+        token = f"letters.{replica.applied_index}"
+        stream = UserStream(None, token.encode())
+        member.services.authenticator._now = lambda: now
+        for pauses_s, is_valid in ((0, 200, 200), True), ((300,), False):
+            for pause_s in pauses_s:
+                now += pause_s
+                if is_watch:
+                    assert not harness.watch(stream, key=b"a").canceled
+                else:
+                    assert harness.keep_alive(stream, LEASE_OF_A) == [1000]
+            assert accepts_token(tokens, token) == is_valid
 
 
 async def test_streams_survive_token_expiry_but_password_change_ends_watch(

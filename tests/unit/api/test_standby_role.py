@@ -17,9 +17,10 @@ from rusd.pb.rpc_pb2 import StatusRequest
 from rusd.server.services import Services
 from rusd.wire.grpc import Code, Status
 from tests.support.api.interceptor_harness import PUT, SERVED, WATCH, InterceptorHarness
-from tests.support.inprocess_member import RunningMember, running
+from tests.support.inprocess_member import RunningMember, running, until
 from tests.unit.api.test_auth import CREATE_ROOT, ENABLE, AuthHarness, FakeSigningTokens
 from tests.unit.api.test_full_disk import get_health
+from tests.unit.auth.test_password_hasher import suspended_worker
 
 NO_COPY = Status(Code.UNAVAILABLE, "no copy")
 
@@ -78,6 +79,31 @@ async def test_password_that_the_primary_replaced_is_rejected(tmp_path: Path, is
         standby.outdated_passwords_revision = 2
         auth.authority.activate_tokens(FakeSigningTokens("key"))
         assert (await auth.log_in("root", "root")).token == "key:root:2", "as old as the hash"
+
+
+async def test_each_login_that_the_primary_checks_costs_a_hash(tmp_path: Path) -> None:
+    """Otherwise a client could keep all cores of an etcd source busy with bcrypt."""
+    async with running(tmp_path) as member:
+        standby = ScriptedStandby(member)
+        auth = AuthHarness(member)
+        await auth.call_all_ok(*CREATE_ROOT, ENABLE)
+        await auth.log_in("root", "root")
+        standby.is_primary_reachable = True
+        await standby.poll_users()
+        with suspended_worker(auth.passwords):
+            login = asyncio.ensure_future(auth.log_in("root", "root"))
+            await until(lambda: auth.passwords._running_jobs, "the password is being hashed")
+        assert await login == errors.AUTH_FAILED
+
+
+async def test_login_of_an_unknown_user_also_waits_for_the_primary(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        standby = ScriptedStandby(member)
+        auth = AuthHarness(member)
+        await auth.call_all_ok(*CREATE_ROOT, ENABLE)
+        standby.is_primary_reachable = True
+        assert await auth.log_in("unknown", "root") == errors.AUTH_FAILED
+        assert standby.are_passwords_outdated, "the login has polled the primary"
 
 
 async def test_calls_are_held_until_the_role_allows_them_or_time_out(

@@ -116,3 +116,22 @@ def test_thread_replies_to_each_job_and_sleeps_before_it_asks_for_the_next(
     assert replies == [[1, True], [2, False], [3, None, "Invalid salt"]]
     assert (job_id, bcrypt.checkpw(b"x", new_hash.encode())) == (4, True)
     assert sleeps == [0, 4, 0, 0]
+
+
+@pytest.mark.parametrize(("password", "sleep_s"), [("78", 0), ("79", 4)])
+def test_only_a_failed_check_is_throttled(
+    monkeypatch: pytest.MonkeyPatch, password: str, sleep_s: float
+) -> None:
+    hashed = bcrypt.hashpw(b"x", bcrypt.gensalt(4)).decode()
+    (thread,) = run_main(monkeypatch, 1, [[1, password, hashed], []])
+    sleeps: list[float] = []
+    # The job takes 1 s of CPU time, and waits as long for a CPU.
+    clocks = SimpleNamespace(
+        monotonic=iter([50, 50, 52, 56]).__next__,
+        thread_time=iter([10, 11, 11]).__next__,
+        sleep=sleeps.append,
+    )
+    monkeypatch.setattr(bcrypt_worker, "time", clocks)
+    with pytest.raises(TypeError):  # the malformed last job is the only way out of the loop
+        thread.target(*thread.args)
+    assert sleeps == [sleep_s]

@@ -175,7 +175,7 @@ CLAIMS: dict[str, Any] = {"username": "alice", "revision": 5}
         (CLAIMS | {"exp": float("nan")}, False),
         (CLAIMS | {"exp": 10**400}, False),
         (CLAIMS | {"nbf": 2**40}, False),
-        (CLAIMS | {"iat": 2**40}, False),
+        (CLAIMS | {"iat": 2**40}, True),
         ({"username": "alice"}, False),
         ({"revision": 5}, False),
         (CLAIMS | {"username": ""}, False),

@@ -7,10 +7,13 @@ import sys
 from asyncio import Future, ensure_future
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
+from random import Random
+from unittest.mock import patch
 
 import bcrypt
 import pytest
 
+from rusd.auth import token_cache
 from rusd.auth.bcrypt_worker import THREAD_COUNT
 from rusd.auth.errors import PasswordTooLongError
 from rusd.auth.password_hasher import (
@@ -121,6 +124,133 @@ def start_logins(
     return [ensure_future(hasher.verify("x", hashed, source)) for _ in range(number)]
 
 
+async def is_remembered(
+    hasher: PasswordHasher, password: str, hashed: bytes, *, use_cache: bool = True
+) -> bool:
+    """Returns whether a login succeeds while the worker's threads are idle but cannot hash."""
+    while hasher._idle_threads < THREAD_COUNT:
+        await asyncio.sleep(0.001)
+    with suspended_worker(hasher):
+        login = ensure_future(hasher.verify(password, hashed, ANN, use_cache=use_cache))
+        await run_iterations()
+        is_done = login.done()
+    return await login and is_done
+
+
+async def run_iterations() -> None:
+    """Lets the event loop finish everything that does not wait for the worker process."""
+    for _ in range(10):
+        await asyncio.sleep(0)
+
+
+async def test_right_password_is_hashed_once() -> None:
+    async with started_hasher() as hasher:
+        hashed = await hasher.hash("x")
+        assert not await is_remembered(hasher, "x", hashed)
+        assert await is_remembered(hasher, "x", hashed)
+        assert not await is_remembered(hasher, "x", hashed, use_cache=False)
+        assert not await is_remembered(hasher, "x", await hasher.hash("x"))
+
+
+async def test_concurrent_logins_with_one_password_need_one_hash_per_thread() -> None:
+    async with started_hasher() as hasher:
+        hashed = await hasher.hash("x")
+        with patch.object(hasher, "_record_login", wraps=hasher._record_login) as on_hashed:
+            assert all(await asyncio.gather(*start_logins(hasher, 300, hashed)))
+        assert 1 <= on_hashed.call_count <= THREAD_COUNT
+
+
+async def test_failed_login_costs_only_its_own_source_one_more_hash() -> None:
+    async with started_hasher() as hasher:
+        hashed = await hasher.hash("x")
+        assert await hasher.verify("x", hashed, ANN)
+        assert not await hasher.verify("y", hashed, GUESSER)
+        assert await is_remembered(hasher, "x", hashed)
+        assert not await hasher.verify("y", hashed, ANN)
+        assert not await is_remembered(hasher, "x", hashed)
+        assert await is_remembered(hasher, "x", hashed)
+
+
+async def test_password_is_remembered_although_its_caller_has_left() -> None:
+    async with started_hasher() as hasher:
+        hashed = await hasher.hash("x")
+        await run_one_job_at_a_time(hasher)
+        with suspended_worker(hasher):
+            (login,) = start_logins(hasher, 1, hashed)
+            await asyncio.sleep(0)
+            login.cancel()
+            await asyncio.wait([login])
+        assert not await hasher.verify("y", hashed, ANN)
+        assert len(hasher._matches.entries) == 1
+
+
+async def test_abandoned_guesses_are_tested_no_faster_than_bcrypt_runs() -> None:
+    """The worker finishes no hash, so each of its threads may test one wrong guess."""
+    async with started_hasher() as hasher:
+        hashed = await hasher.hash("x")
+        assert await hasher.verify("x", hashed, ANN)
+        assert await is_remembered(hasher, "x", hashed)
+        confirmed = []
+        with suspended_worker(hasher):
+            for number, password in enumerate(["wrong", "x"] * 20):
+                guess = ensure_future(
+                    hasher.verify(password, hashed, LoginSource(f"10.1.0.{number}", "ann"))
+                )
+                await run_iterations()
+                if not guess.cancel():
+                    confirmed.append(password)
+        assert confirmed == ["x"] * (THREAD_COUNT - 1)
+
+
+async def test_cache_agrees_with_bcrypt() -> None:
+    random = Random(0)
+    passwords = ["", "\0", "x", "x\0x", "xx", "p" * 71, "p" * 72, "p" * 73]
+    async with started_hasher() as hasher:
+        hashes = [await hasher.hash(each) for each in ("", "x", "x", "p" * 72)]
+        for number in range(100):
+            password = random.choice(passwords)
+            hashed = random.choice(hashes)
+            source = LoginSource(f"10.1.0.{number}", "ann")  # a failing source gets no cache
+            expected = bcrypt.checkpw(password.encode()[:72], hashed)
+            assert await hasher.verify(password, hashed, source) == expected, password
+
+
+def test_cache_key_is_unambiguous_and_differs_between_processes() -> None:
+    """CVE-2022-46146 was a cache whose key could be split in several ways."""
+    key = PasswordHasher()._cache_key
+    assert key(b"bc", b"a") != key(b"c", b"ab")
+    assert key(b"a", b"bc") != key(b"ab", b"c")
+    assert key(b"a", b"b") != PasswordHasher()._cache_key(b"a", b"b")
+
+
+async def test_password_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(token_cache, "_MAX_BYTES", 1000)
+    async with started_hasher() as hasher:
+        for _ in range(5):
+            assert await hasher.verify("x", await hasher.hash("x"), ANN)
+            assert 1 <= len(hasher._matches.entries) <= 2
+
+
+async def test_flood_of_remembered_logins_is_spread_over_iterations_in_fair_order() -> None:
+    async with started_hasher() as hasher:
+        hashed = await hasher.hash("x")
+        assert await hasher.verify("x", hashed, ANN)
+        flood = start_logins(hasher, 1000, hashed, GUESSER)
+        assert await start_logins(hasher, 1, hashed, BOB)[0]
+        assert sum(each.done() for each in flood) < 100
+        assert all(await asyncio.gather(*flood))
+
+
+async def test_wrong_passwords_get_fewer_hashes_than_right_ones() -> None:
+    async with started_hasher() as hasher:
+        hashes = [await hasher.hash("x") for _ in range(16)]
+        await run_one_job_at_a_time(hasher)
+        guesses = start_logins(hasher, 16, source=GUESSER)
+        assert all(await asyncio.gather(*(hasher.verify("x", each, BOB) for each in hashes)))
+        assert sum(each.done() for each in guesses) <= 8
+        assert not any(await asyncio.gather(*guesses))
+
+
 async def test_burst_of_logins_waits_and_succeeds() -> None:
     async with started_hasher() as hasher:
         hashed = await hasher.hash("x")
@@ -227,7 +357,9 @@ async def test_cancelled_logins_do_not_disturb_those_around_them() -> None:
             await asyncio.sleep(0)
             for login in cancelled:
                 login.cancel()
+            running = dict(hasher._running_jobs)
             hasher._on_reply(b"[1, false]")  # before the cancelled caller has run again
+            hasher._running_jobs = running  # for the real reply
             await asyncio.wait(cancelled)
         assert await asyncio.gather(*kept) == [False] * 3
 

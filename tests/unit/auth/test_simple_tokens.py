@@ -1,5 +1,7 @@
 """Issuing, resolving, expiring and revoking simple tokens."""
 
+import tracemalloc
+
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
@@ -102,10 +104,33 @@ def test_least_recently_used_token_is_evicted(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(simple_tokens, "_TOKEN_BYTES", plan_memory().min_share_bytes // 3)
     member = TokenHarness()
     used = member.log_in("a")
-    unused = member.log_in("b")
+    unused = member.log_in("a")
     assert member.accepts(used)
-    newer = [member.log_in("c", index) for index in (1, 2)]
+    newer = [member.log_in(user) for user in ("b", "c")]
     assert [member.accepts(token) for token in (used, unused, *newer)] == [True, False, True, True]
+
+
+def test_flood_of_logins_evicts_only_its_own_tokens(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(simple_tokens, "_TOKEN_BYTES", plan_memory().min_share_bytes // 10)
+    member = TokenHarness()
+    others = [member.log_in(user) for user in "aaab"]
+    flood = [member.log_in("flood") for _ in range(50)]
+    others.append(member.log_in("c"))
+    assert all(map(member.accepts, others))
+    assert [token for token in flood if member.accepts(token)] == flood[-5:]
+
+
+def test_tokens_stay_within_their_estimated_memory() -> None:
+    member = TokenHarness()
+    tracemalloc.start()
+    try:
+        for index in range(3000):
+            record = TokenRecord.decode(secret_digest(str(index)) * 2 + b"application")
+            member.tokens.add(record, index)
+        size_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert size_bytes < 3000 * simple_tokens._TOKEN_BYTES
 
 
 def test_login_purges_expired_tokens() -> None:
@@ -115,6 +140,7 @@ def test_login_purges_expired_tokens() -> None:
     member.now += TOKEN_TTL_S
     member.log_in("b")
     assert len(member.tokens._tokens) == 1
+    assert list(member.tokens._keys_by_user) == ["b"]
 
 
 def test_token_secret_is_never_stored() -> None:

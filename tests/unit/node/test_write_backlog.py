@@ -8,6 +8,7 @@ from unittest.mock import patch
 import pytest
 
 from rusd.api import errors
+from rusd.auth.simple_tokens import TokenRecord
 from rusd.node.proposal import MEMBER_CALLER
 from rusd.node.proposer import ProposalLimits
 from rusd.node.read_barrier import ReadScope
@@ -258,3 +259,14 @@ def test_shedding_counts_both_the_requests_and_their_bytes() -> None:
     large = request_of(Connection("large"), 3 * REQUEST_OVERHEAD_BYTES // 2)
     backlog.extend([*many, large], 0.0)
     assert [backlog.shed() for _ in range(4)] == [many[2], large, many[1], many[0]]
+
+
+def test_logins_are_in_their_users_share_whatever_their_connections() -> None:
+    def login(user: str, remote: str) -> EntryRequest:
+        record = TokenRecord(user, bytes(32), bytes(32))
+        return EntryRequest(RequestKind.AUTHENTICATE, record.encode(), record, Connection(remote))
+
+    backlog = WriteBacklog()
+    backlog.extend([login("flood", f"10.0.0.1:{port}") for port in range(100)], 0)
+    backlog.extend([login("other", "10.0.0.1:100")], 0)
+    assert "other" in [request.parsed.user for request in backlog.take(2, 1 << 20, 1)]
