@@ -26,6 +26,7 @@ from benchmarks import (
     everyday,
     failing_clients,
     fleet,
+    logins,
     network,
     read_replicas,
     sizing,
@@ -55,6 +56,7 @@ GROUPS = (
     *three_members.GROUPS,
     *read_replicas.GROUPS,
     *standby.GROUPS,
+    *logins.GROUPS,
     *sizing.GROUPS,
 )
 

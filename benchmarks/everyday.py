@@ -22,13 +22,15 @@ def _cpu_seconds_by_thread(testbed: BenchmarkTestbed) -> dict[int, float]:
     return {thread: used for each in testbed.members for thread, _, used in threads(each.pid)}
 
 
-def load_command(cluster: ProcessCluster[Member], *flags: str) -> list[str]:
+def load_command(
+    cluster: ProcessCluster[Member], *flags: str, program: str = "everyday"
+) -> list[str]:
     """Returns the command that sends a load to members with mutual TLS."""
     leader = cluster.leader()
     certificates = leader.certificates
     assert certificates is not None
     return [
-        str(build_go_program("everyday")),
+        str(build_go_program(program)),
         *flags,
         f"-cacert={certificates['ca.crt']}",
         f"-cert={certificates['client.crt']}",

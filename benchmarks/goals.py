@@ -41,9 +41,13 @@ class BenchmarkRow:
     unit: str
     goal: RatioGoal | AbsoluteGoal | None
     better: Better = "more"
+    limit: float | None = None
+    """The value at which the measurement stops waiting. That result is only a lower bound."""
 
     def ratio(self, etcd: float, rusd: float) -> float:
         """Returns rusd's advantage over etcd: above 1, rusd is faster or smaller."""
+        if etcd == rusd:
+            return 1.0
         numerator, denominator = (rusd, etcd) if self.better == "more" else (etcd, rusd)
         return numerator / denominator if denominator else float("inf")
 
@@ -347,6 +351,31 @@ FLEET: tuple[BenchmarkRow, ...] = (
     _cost_row("fleet-watch", "Watch event, a connection per client", "µs", RatioGoal(1.5)),
 )
 
+LOGIN_LIMIT_S: Final = 30.0
+LOGIN_FLEETS: Final = {"logins-600": (600, 1), "logins-2000": (2000, 1), "logins-users": (200, 200)}
+"""The numbers of clients and of users."""
+
+
+def _login_fleet_rows(name: str, clients: int, users: int) -> tuple[BenchmarkRow, ...]:
+    fleet = f"{clients:,} clients with {'one password' if users == 1 else f'{users} users'}"
+    restart = f"Rolling restart, {fleet}"
+    none = AbsoluteGoal(1, "") if users == 1 else None
+    parity = RatioGoal(1.0)
+    return (
+        BenchmarkRow(f"{name}-start", f"Cold start, {fleet}", "s", parity, "less", LOGIN_LIMIT_S),
+        BenchmarkRow(f"{name}-wait", f"{restart}: longest wait", "s", None, "less", LOGIN_LIMIT_S),
+        _cost_row(f"{name}-failed", f"{restart}: failed calls", "", none),
+        _cost_row(f"{name}-lost", f"{restart}: lost leases", "", none),
+    )
+
+
+LOGINS: tuple[BenchmarkRow, ...] = (
+    *(row for name, sizes in LOGIN_FLEETS.items() for row in _login_fleet_rows(name, *sizes)),
+    _throughput_row("logins-each-rate", "A login before each put, 8 in flight", RatioGoal(10.0)),
+    _cost_row("logins-each-p50", "Another user's puts beside those logins: median latency", "ms"),
+    _cost_row("logins-each-p99", "Another user's puts beside those logins: p99 latency", "ms"),
+)
+
 SIZING_VALUE_BYTES: Final = 2000
 SIZING_KEYS: Final = {"sizing-100k": 100_000, "sizing-1m": 1_000_000, "sizing-10m": 10_000_000}
 SIZING_COLUMNS: Final = (
@@ -440,6 +469,7 @@ ROWS = (
     *THREE_MEMBERS,
     *READ_REPLICAS,
     *STANDBY,
+    *LOGINS,
     *SIZING,
 )
 ROWS_BY_NAME = {row.name: row for row in ROWS}

@@ -11,6 +11,7 @@ from benchmarks.goals import (
     ETCD_TOOL,
     EVERYDAY,
     FLEET,
+    LOGINS,
     ONE_MEMBER,
     PRODUCTION,
     READ_REPLICAS,
@@ -28,6 +29,7 @@ SECTIONS: Mapping[str, tuple[BenchmarkRow, ...]] = {
     "members": (*ONE_MEMBER, *THREE_MEMBERS),
     "replicas": READ_REPLICAS,
     "standby": STANDBY,
+    "logins": LOGINS,
     "sizing": SIZING,
 }
 """The rows of each page section. A section is measured as a whole, with its own date and

@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
+from math import inf
 from statistics import mode
 from typing import Final
 
@@ -71,17 +72,26 @@ class RecordedRow:
         cores = dict(self.run.machine)["processor"].partition(",")[0]
         return f"{self.run.origin}, on {cores} shared with the load."
 
+    def _is_bound(self, value: float | None) -> bool:
+        return value is not None and value == self.row.limit
+
     def cell(self, server: str) -> str:
         """Formats one server's result, and says if it failed."""
         value = self.run.figures.combined(self.row, server)
         text = format_value(value, self.row.unit)
+        if self._is_bound(value):
+            text = f"over {text}"
         if server not in self.run.figures.failures.get(self.row.name, {}):
             return text
         return "**failed**" if value is None else f"{text}, but **failed** in a round"
 
     def cells(self) -> tuple[str, str, str]:
         """Formats etcd's result, rusd's result and their ratio."""
-        ratio = "" if self.ratio is None else f"{self.ratio:.2f}"
+        ratio = "" if self.ratio in (None, inf) else f"{self.ratio:.2f}"
+        if self._is_bound(self.rusd):
+            ratio = "" if self._is_bound(self.etcd) else ratio and f"under {ratio}"
+        elif self._is_bound(self.etcd):
+            ratio = ratio and f"over {ratio}"
         if len(ratios := self.round_ratios) > 1:
             ratio += f" ({ratios[0]:.2f} to {ratios[-1]:.2f}){', level' if self.is_level else ''}"
         return self.cell("etcd"), self.cell("rusd"), ratio
@@ -123,6 +133,8 @@ def format_value(value: float | None, unit: str) -> str:
     """Formats a result with its unit and about three significant digits; None becomes a dash."""
     if value is None:
         return "-"
+    if not unit:  # a count
+        return f"{value:,.0f}"
     if unit == "/s":
         return f"{value:,.{1 if value < 10 else 0}f}{unit}"
     return f"{value:,.{2 if value < 10 else 1 if value < 100 else 0}f} {unit}"

@@ -55,6 +55,8 @@ class Sizes:
     heartbeat_seconds: float = 10.0
     failovers: int = 3
     quiet_seconds: float = 3.0
+    max_login_clients: int = 2_000
+    restart_pause_seconds: float = 10.0
 
 
 SHORT = Sizes(
@@ -80,6 +82,8 @@ SHORT = Sizes(
     heartbeat_seconds=0.5,
     failovers=1,
     quiet_seconds=0.5,
+    max_login_clients=10,
+    restart_pause_seconds=0.5,
 )
 
 

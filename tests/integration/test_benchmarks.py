@@ -129,7 +129,27 @@ def _render(checkout: Path, runs: dict[str, SectionRun], page: str) -> str:
 def test_each_section_of_the_page_names_its_own_etcd_version(checkout: Path) -> None:
     page = _render(checkout, _tied_runs(), "docs/benchmarks.md")
     versions = re.findall(r"^Measured against etcd (\S+)", page, re.MULTILINE)
-    assert versions == ["3.0.0", "3.1.0", "3.2.0", "3.3.0", "3.4.0", "3.4.0", "3.5.0", "3.6.0"]
+    assert versions == [f"3.{minor}.0" for minor in (0, 1, 2, 3, 4, 4, 5, 6, 7)]
+
+
+@pytest.mark.parametrize(
+    ("name", "etcd", "rusd", "cells"),
+    [
+        ("logins-600-start", 30.0, 3.0, "over 30.0 s | 3.00 s | over 10.00"),
+        ("logins-600-start", 3.0, 30.0, "3.00 s | over 30.0 s | under 0.10"),
+        ("logins-600-start", 30.0, 30.0, "over 30.0 s | over 30.0 s | "),
+        ("logins-600-lost", 1234.0, 0.0, "1,234 | 0 | "),
+        ("logins-600-lost", 0.0, 0.0, "0 | 0 | 1.00"),
+        ("logins-600-lost", 0.0, 2.0, "0 | 2 | 0.00"),
+    ],
+)
+def test_page_shows_bounds_as_bounds_and_counts_as_integers(
+    checkout: Path, name: str, etcd: float, rusd: float, cells: str
+) -> None:
+    runs = _tied_runs()
+    runs["logins"].figures.rounds[name] = {"etcd": [etcd], "rusd": [rusd]}
+    page = _render(checkout, runs, "docs/benchmarks.md")
+    assert f"| {ROWS_BY_NAME[name].title} | {cells} |" in page
 
 
 def test_pages_show_where_etcd_is_ahead_and_what_was_not_measured(checkout: Path) -> None:
