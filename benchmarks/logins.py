@@ -5,7 +5,9 @@ tests/support/etcd-3.7/passwords runs the clients, with etcd's Go client.
 
 import json
 import subprocess
+import sys
 import time
+from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
@@ -42,6 +44,8 @@ def _run_clients(
             process.kill()
     if process.returncode:
         raise LoadError(log_file.read_text())
+    for error, count in Counter(log_file.read_text().splitlines()).most_common(5):
+        print(f"{count} calls failed: {error}", file=sys.stderr)
     figures: dict[str, float] = json.loads(output)
     return figures
 

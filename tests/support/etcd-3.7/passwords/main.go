@@ -114,7 +114,12 @@ func restart(admin *clientv3.Client) figures {
 			time.Sleep(rand.N(callInterval))
 			for count := 0; !isOver.Load(); count++ {
 				began := time.Now()
-				for time.Since(began) < *limit && attempt(getOrPut(client, number, count)) != nil {
+				for time.Since(began) < *limit {
+					err := attempt(getOrPut(client, number, count))
+					if err == nil {
+						break
+					}
+					fmt.Fprintln(os.Stderr, err)
 					failedCalls.Add(1)
 					time.Sleep(retryPause)
 				}
