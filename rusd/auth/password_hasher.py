@@ -130,7 +130,7 @@ class PasswordHasher:
         """Returns a digest of all that bcrypt's result depends on. A changed password has another
         hash, so an entry of the cache never needs to be invalidated.
         """
-        # Safety: without the length, other pairs would have the same concatenation, and log in.
+        # Without the length, another hash and password could have the same concatenation.
         message = b"%d:%b%b" % (len(hashed), hashed, password)
         return hmac.digest(self._cache_secret, message, "sha256")
 
@@ -191,7 +191,7 @@ class PasswordHasher:
             self._running_jobs.clear()
 
     def _dispatch_jobs(self) -> None:
-        # Safety: a lookup without an idle thread would test a guess without paying for a hash.
+        # A lookup without an idle thread would test a guess without paying for a hash.
         while (
             self._idle_threads > self._recent_cache_hits
             and (self._admin_jobs or len(self._login_jobs))

@@ -179,7 +179,8 @@ class SimpleTokens:
                 break
             self._remove(oldest)
         if len(self._tokens) > self._max_tokens:
-            self._remove(next(iter(max(self._keys_by_user.values(), key=len))))
+            most_keys = max(self._keys_by_user.values(), key=len)
+            self._remove(next(iter(most_keys)))
 
     def _remove(self, key: _TokenKey) -> None:
         user, _ = self._tokens.pop(key)

@@ -221,7 +221,7 @@ async def test_remembered_password_is_rejected_after_a_change(
         assert await service.log_in("root", "secret") == errors.AUTH_FAILED
         verify = service.passwords.verify
 
-        async def verify_and_change(*arguments: Any, **options: bool) -> bool:
+        async def verify_and_change(*arguments: Any, **options: Any) -> bool:
             assert await verify(*arguments, **options)
             await service.call_all_ok(*changes, user="root")
             return True
