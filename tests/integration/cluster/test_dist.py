@@ -63,7 +63,7 @@ def test_wheel_is_typed_and_contains_only_rusd(dist_directory: Path) -> None:
     assert {name.partition("/")[0] for name in names} == {"rusd", info}
     assert {"rusd/py.typed", f"{info}/licenses/LICENSE"} <= set(names)
     assert not [name for name in names if "__pycache__" in name]
-    assert metadata["Requires-Python"] == "<3.15,>=3.11"
+    assert metadata["Requires-Python"] == ">=3.11"
     assert metadata["License-Expression"] == "Apache-2.0"
     assert {"rusd = rusd.cli:main", "rusd = rusd.testing.plugin"} <= set(entries)
     needed = [each for each in metadata.get_all("Requires-Dist", []) if "extra ==" not in each]
