@@ -9,6 +9,7 @@ the CPU time.
 """
 
 import os
+import sys
 import sysconfig
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -69,6 +70,8 @@ class Compiler(BuildHookInterface[Any]):
         compiler = split(os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc")[0]
         if os.environ.get("RUSD_COMPILE") == "0":
             return "RUSD_COMPILE is 0"
+        if sys.version_info >= (3, 15):  # mypy would not find the server's dependencies
+            return "only the client works on this Python, and only the server is compiled"
         if not which(compiler):
             return f"there is no C compiler ({compiler})"
         headers = Path(sysconfig.get_path("include"), "Python.h")

@@ -1,5 +1,7 @@
 """rusd: etcd in Python."""
 
+import sys
+
 __version__ = "0.2.0"
 ETCD_VERSION = "3.7.4"
 """The etcd version whose API rusd implements, as reported by the Status RPC and /version."""
@@ -12,6 +14,21 @@ COMPILE_REMEDY = (
 """The advice that the log and `rusd doctor` give when a member runs without its compiled
 modules.
 """
+
+
+def unsupported_python_message() -> str:
+    """Returns why this Python cannot run a member, with the remedy, or "" if it can.
+
+    pyproject.toml installs the server's dependencies only up to the same version (decision 0092).
+    """
+    major, minor = sys.version_info[:2]
+    if (major, minor) <= (3, 14):
+        return ""
+    return (
+        f"only the client works on Python {major}.{minor}, for which the server's dependency "
+        "rocksdict has no wheel. Install rusd with Python 3.11 to 3.14, or use `make run` in a "
+        "checkout, which downloads such a Python"
+    )
 
 
 def is_compiled() -> bool:

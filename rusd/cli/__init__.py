@@ -6,6 +6,8 @@ import sys
 from contextlib import ExitStack
 from typing import Final, NoReturn
 
+from rusd import unsupported_python_message
+
 SUBCOMMANDS: Final = {
     "demo": "rusd.cli.demo:demo",
     "healthcheck": "rusd.cli.ctl.healthcheck:healthcheck",
@@ -45,4 +47,10 @@ def main() -> NoReturn:
         # Freezing all objects skips the garbage collection at exit, which took 15% of the run time
         # of `rusd ctl put`.
         stack.callback(gc.freeze)
-        serve.main(prog_name="rusd", windows_expand_args=False)
+        try:
+            serve.main(prog_name="rusd", windows_expand_args=False)
+        except ModuleNotFoundError:
+            # Commands import the server's packages on first use, so the client's commands work.
+            if message := unsupported_python_message():
+                sys.exit(f"rusd: {message}")
+            raise

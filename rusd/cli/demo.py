@@ -22,6 +22,7 @@ from typing import Final
 
 import click
 
+from rusd import unsupported_python_message
 from rusd.pb.ranges import prefix_end
 from rusd.runtime.prog_name import program_name
 from rusd.testing import CallFailedError, Cluster, Gateway, Member, cluster, fork_server
@@ -54,6 +55,8 @@ def demo() -> None:
     # to the same cleanup as pressing q.
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.default_int_handler)
+    if message := unsupported_python_message():
+        sys.exit(f"rusd: {message}")
     click.echo("starting three members")
     stopped = threading.Event()
     workloads = [

@@ -154,12 +154,16 @@ def _version_text() -> str:
     import importlib.metadata
     import platform
 
+    try:
+        rocksdict_version = importlib.metadata.version("rocksdict")
+    except importlib.metadata.PackageNotFoundError:  # this Python runs only the client
+        rocksdict_version = "not installed"
     return "\n".join(
         (
             f"rusd {rusd.__version__}",
             f"etcd Version: {rusd.ETCD_VERSION}",
             f"Python Version: {platform.python_version()}",
-            f"rocksdict Version: {importlib.metadata.version('rocksdict')}",
+            f"rocksdict Version: {rocksdict_version}",
             f"Compiled: {'yes' if rusd.is_compiled() else 'no'}",
         )
     )

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import pytest
 
+from rusd import unsupported_python_message
 from rusd.testing import Cluster, Member, cluster, fork_server, server
 
 if TYPE_CHECKING:
@@ -45,6 +46,8 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     """
     if session.config.option.collectonly:
         return
+    if unsupported_python_message():
+        return  # an error in this hook would also abort the tests that need no member
     names = _MEMBER_FIXTURES | {"rusd_client", "rusd_async_client"}
     if any(not names.isdisjoint(getattr(item, "fixturenames", ())) for item in session.items):
         fork_server()

@@ -19,6 +19,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+from rusd import unsupported_python_message
 from rusd.testing.forkserver import LOG_FILE_NAME
 
 _READY_LINE: Final = b"ready to serve client requests"
@@ -204,8 +205,11 @@ class ForkServer:
     ) -> None:
         """Starts the fork server, which loads rusd while the caller continues.
 
-        `program` calls `forkserver.main({})`. `variables` replaces the process environment.
+        `program` calls `forkserver.main({})`. `variables` replaces the process environment. Raises
+        NotReadyError if this Python cannot run a member.
         """
+        if message := unsupported_python_message():
+            raise NotReadyError(message)
         self.client_pid = os.getpid()
         self._lock = threading.Lock()
         self._process = subprocess.Popen(
