@@ -1,4 +1,4 @@
-# Every target works from a bare checkout: it needs Python 3.11 to 3.14 and make.
+# Every target works from a bare checkout: it needs make and Python 3. Without Python 3.11 to 3.14, it downloads one.
 include requirements/environments.mk
 
 LOCK = $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-emit-index-url $(LOCK_ARGS)
@@ -147,5 +147,5 @@ lock: $(READY)  ## regenerate the lock files from pyproject.toml
 	$(LOCK) --constraint requirements/dev.lock --group build --group compile -o requirements/compile.lock
 	$(LOCK) --group docs -o requirements/docs.lock
 
-clean:  ## remove the virtual environment and build output
-	rm -rf $(VENV) $(SITE) dist site
+clean:  ## remove the virtual environment, a downloaded Python and build output
+	rm -rf $(VENV) $(DOWNLOADS) $(SITE) dist site

@@ -1,8 +1,11 @@
 # The virtual environments and builds that the Makefile's tasks depend on. Each is made when it is first needed.
-# PYTHON chooses the interpreter of a new environment. By default, requirements/venv finds one.
+# PYTHON chooses the interpreter of a new environment. By default, requirements/venv finds or downloads one.
 VENV ?= .venv
 BIN := $(VENV)/bin
-PIP := $(BIN)/pip --disable-pip-version-check install
+# Where requirements/venv downloads a Python. The installers then keep their caches there too, so that `make clean` removes everything.
+DOWNLOADS := $(VENV)-python
+CACHE_OPTION := $$(test ! -d $(DOWNLOADS) || echo --cache-dir $(DOWNLOADS)/cache)
+PIP := $(BIN)/pip --disable-pip-version-check install $(CACHE_OPTION)
 CREATED := $(VENV)/pyvenv.cfg
 READY := $(VENV)/ready
 SERVER := $(VENV)/server
@@ -42,7 +45,7 @@ $(READY): requirements/dev.lock pyproject.toml $(CREATED)
 	@# read pip.conf, so pip is the fallback where that file names the index.
 	@awk '/^uv==/ {wanted = 1} wanted; !/\\$$/ {wanted = 0}' $< > $(VENV)/uv.lock
 	@$(PIP) --quiet --require-hashes -r $(VENV)/uv.lock
-	@$(BIN)/uv pip install --quiet --system-certs --python $(BIN)/python --require-hashes -r $< || \
+	@$(BIN)/uv pip install $(CACHE_OPTION) --quiet --system-certs --python $(BIN)/python --require-hashes -r $< || \
 		$(PIP) --quiet --require-hashes -r $<
 	@$(PIP) --quiet --no-deps --no-build-isolation -e .
 	@$(BIN)/python -m compileall -q -j 0 -x '/(mypy|mypyc|patroni|pbr|pip|playwright|psycopg|pygments|setuptools|wcwidth)/' $(VENV)/lib/python*/site-packages
