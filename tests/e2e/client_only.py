@@ -27,7 +27,9 @@ def pytest_configure() -> None:
         fork_server()
 
 
-@pytest.mark.parametrize("arguments", ["", "demo", "snapshot restore backup.db"])
+@pytest.mark.parametrize(
+    "arguments", ["", "--help", "demo", "doctor", "snapshot restore backup.db"]
+)
 def test_command_that_needs_the_server_prints_only_the_remedy(arguments: str) -> None:
     result = run_command(*rusd_command(), *arguments.split(), code=1)
     (line,) = result.stderr.splitlines()
@@ -35,9 +37,9 @@ def test_command_that_needs_the_server_prints_only_the_remedy(arguments: str) ->
     assert not os.listdir(), "no data directory is created"
 
 
-@pytest.mark.parametrize("flag", ["--help", "--version"])
-def test_help_and_version_work_without_the_server(flag: str) -> None:
-    assert "rusd" in run_command(*rusd_command(), flag).stdout
+@pytest.mark.parametrize("arguments", ["ctl --help", "--version"])
+def test_version_and_help_of_ctl_work_without_the_server(arguments: str) -> None:
+    assert "rusd" in run_command(*rusd_command(), *arguments.split()).stdout
 
 
 def test_ctl_works_without_the_server(rusd_server: Member) -> None:
