@@ -29,7 +29,8 @@ async def connect(
 
     The lookup gets `timeout_s`, and so does each of the staggered attempts. `source` is the local
     IP address to bind; if it is empty, the OS chooses one. Raises OSError, which names the lookup
-    or the addresses. That is TimeoutError if they or the name server gave no result.
+    or the addresses. The error is a TimeoutError if the addresses or the name server gave no
+    result in time.
     """
     loop = asyncio.get_running_loop()
     operation = f"dial {join_host_port(host, port)}"
@@ -51,21 +52,29 @@ async def connect(
 
 
 def _address_info(address: str, port: int) -> Any:
-    flags = socket.AI_NUMERICHOST  # it only parses the address and its zone
+    # With AI_NUMERICHOST, `getaddrinfo` only parses the IP address and its IPv6 zone. It makes no
+    # DNS query, so it cannot block the event loop.
+    flags = socket.AI_NUMERICHOST
     return socket.getaddrinfo(address, port, type=socket.SOCK_STREAM, flags=flags)[0]
 
 
 @asynccontextmanager
 async def _naming_errors(operation: str, timeout_s: float) -> AsyncIterator[None]:
-    """Limits the time of a block, and puts `operation` before its error, whose type stays."""
+    """Applies a timeout to the block, and prefixes the message of its OSError with `operation`. The
+    error keeps its type.
+    """
     try:
         async with asyncio.timeout(timeout_s):
             yield
     except OSError as error:
-        error.__traceback__ = None  # a frame of aiohappyeyeballs refers to it, which is a cycle
+        # The traceback holds a frame of aiohappyeyeballs that refers back to the error. Drop the
+        # traceback to break this reference cycle.
+        error.__traceback__ = None
         reason = os.strerror(error.errno) if error.errno and error.errno > 0 else str(error)
         raise type(error)(f"{operation}: {reason or 'i/o timeout'}") from None
-    except (RuntimeError, UnicodeError) as error:  # from uvloop, and for a malformed zone
+    except (RuntimeError, UnicodeError) as error:
+        # uvloop reports some failures as RuntimeError, and a malformed IPv6 zone raises
+        # UnicodeError. Callers expect an OSError for every failure to connect.
         raise OSError(f"{operation}: {error}") from None
 
 

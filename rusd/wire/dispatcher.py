@@ -214,7 +214,8 @@ class BatchDispatcher:
             if self._dispatch_queued():
                 self.frame_scheduler.run()
             else:
-                # Dispatch the queued calls before parsing any more.
+                # Unary calls are still queued. Parse no more frames until those are dispatched, or
+                # the queues would grow faster than the services empty them.
                 self.frame_scheduler.exhaust_slice()
                 self.wake()
             self.message_scheduler.run()
@@ -235,7 +236,8 @@ class BatchDispatcher:
             if share is None:
                 share = LoopShare(now)
             elif share.is_over(now):
-                # Start the next iteration with the methods that were skipped in this one.
+                # This iteration's time is used up. Rotate the queues, so that the next iteration
+                # starts with the methods that were skipped, and no method starves.
                 self._queues = self._queues[index:] + self._queues[:index]
                 has_backlog = True
                 break
@@ -307,7 +309,9 @@ class BatchDispatcher:
             if len(arrived) == 1:
                 fail_on_bug(calls[0], bug)
                 return []
-        # No hook executes or completes a call, so each may see it again.
+        # A hook has raised for a batch of several calls. Run the hooks on each call alone, so that
+        # only the call that causes the exception fails. Repeating them is safe, because no hook
+        # executes or completes a call.
         return [
             wrapped
             for call in arrived
@@ -332,7 +336,8 @@ class BatchDispatcher:
         """Writes every connection's buffered output to its socket. This runs after each dispatch,
         and may be called earlier to send completed responses sooner.
         """
-        # A flush can mark more connections: a handler's `writable` may send on another connection.
+        # Loop, because flushing one connection can give another one output: a flush calls stream
+        # handlers' `writable`, which may send on any connection.
         while self._dirty_connections:
             dirty = self._dirty_connections
             self._dirty_connections = []

@@ -34,7 +34,9 @@ class Status(NamedTuple):
     code: Code
     message: str = ""
     limit: Limit | None = None
-    """The limit that has caused the error, if etcd has no such limit. It is not sent."""
+    """The limit that caused the error, if it is one that etcd does not have. It is used for the log
+    and the metrics, and is not sent to the client.
+    """
 
 
 INTERNAL_ERROR: Final = Status(Code.INTERNAL, "internal error")

@@ -44,7 +44,9 @@ class InProcessPeer:
         self.remote = remote
         """The caller's address and port, or "" if unknown."""
         self.response_slot = response_slot
-        """The client's back-pressure. The caller must release it after each unary call."""
+        """Limits the large responses that are built for the client's HTTP/2 connection, or None if
+        there is no such limit. The caller must release the slot after each unary call.
+        """
 
 
 class ResponseObserver(Protocol):
@@ -120,7 +122,9 @@ class InProcessChannel:
             call.expire_in(head.timeout)
             if head.timeout < _MIN_TIMEOUT_S:
                 self._dispatcher.stats.started[head.path] += 1
-                return call  # it expires before a service could handle it
+                # Do not dispatch the call: with so short a timeout, it would expire before a
+                # service could respond. Its timer fails it with DEADLINE_EXCEEDED.
+                return call
         self._dispatcher.batches[head.path].append((call, 0, head, message))
         self._dispatcher.wake()
         return call
@@ -218,7 +222,9 @@ class InProcessCall(InProcessPeer):
     def defer(self, _stream_id: int, retry: Callable[[], None]) -> None:
         if self.response_slot is None:
             retry()
-        elif self._is_awaited:  # else its caller would never release the slot
+        elif self._is_awaited:
+            # Only a call that is still awaited may queue for the slot. The caller of an abandoned
+            # call has gone, and would never release the slot.
             self.response_slot.wait(retry)
 
     def reply(self, _stream_id: int, message: bytes) -> None:

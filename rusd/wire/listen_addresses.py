@@ -52,7 +52,8 @@ def resolve_listen_addresses(urls: Iterable[Url]) -> list[ListenAddress]:
 def _resolve_host(host: str) -> list[str]:
     if host == "localhost":
         results = []
-        with suppress(OSError):  # a container may not know the name
+        # In a container, "localhost" may not resolve. 127.0.0.1 is then used instead.
+        with suppress(OSError):
             results = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
         return _bindable_addresses(dict.fromkeys(str(address[0]) for *_, address in results)) or [
             "127.0.0.1"

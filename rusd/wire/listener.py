@@ -28,8 +28,8 @@ _LISTEN_BACKLOG: Final = 65_535
 `net.core.somaxconn`, which is etcd's backlog.
 """
 _MAX_ACCEPTS_PER_ITERATION: Final = 32
-"""Setting up this many connections takes about 3 ms. The event loop's own servers accept one per
-iteration, which is 200 a second on a busy member.
+"""Maximum connections accepted per event loop iteration. Setting them up takes about 3 ms. The
+event loop's own servers accept one per iteration, which is only 200 a second on a busy member.
 """
 _POLL_INTERVAL_S: Final = 0.1
 """How often a listener that has stopped accepting checks whether it can resume."""
@@ -133,7 +133,9 @@ class Listener:
                 return
             except OSError as error:
                 if error.errno not in _OUT_OF_RESOURCES:
-                    raise  # the event loop logs it, and calls again for the next connection
+                    # The event loop logs the error, and calls `_accept` again for the next
+                    # connection.
+                    raise
             else:
                 self._setups.start(self._set_up(accepted))
                 if self._has_free_fd():
@@ -144,9 +146,13 @@ class Listener:
 
     async def _set_up(self, accepted: socket.socket) -> None:
         if self._socket.fileno() < 0:
-            accepted.close()  # its server has already dealt with all connections that it knows
+            # The listener was closed after it accepted this connection. The server has already
+            # drained or closed the connections that it knows, and would miss this one.
+            accepted.close()
             return
-        protocol = self._protocol_factory()  # if it fails, `accepted` still owns the descriptor
+        # Create the protocol before handing the socket to the event loop. If the factory raises,
+        # `accepted` then still owns the file descriptor, which would otherwise leak.
+        protocol = self._protocol_factory()
         await self._loop.connect_accepted_socket(lambda: protocol, for_event_loop(accepted))
 
     def _has_free_fd(self) -> bool:
@@ -179,7 +185,8 @@ def bind_tcp(host: str, port: int) -> socket.socket:
         # Accepted connections inherit the keep-alive options from the listening socket.
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name, value in _TCP_KEEPALIVE_OPTIONS.items():
-            if hasattr(socket, name):  # not every system has all of them
+            # Some operating systems lack some of the TCP keepalive options.
+            if hasattr(socket, name):
                 listening.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
         listening.bind((host, port))
         listening.listen(_LISTEN_BACKLOG)

@@ -1,13 +1,39 @@
-"""The memory for all requests and responses in transit, and the work that waits for it.
+"""Limits the memory of all requests and responses in transit, and queues the work that needs more.
 
-Large allocations are reserved first. Small ones, and the connections' buffers, are only measured
-now and then, so that an ordinary call pays nothing (decision 0022). As the budget fills up:
+Clients decide how much memory a member needs: ten concurrent lists of 100 MB take more than 1 GB,
+and a response stays in memory until its client has read it. Without a limit, the kernel would kill
+the member. Rejecting such calls would fail legitimate work, so they wait instead (decision 0022).
 
-1. Streams stop queueing: each pauses until its client has read what it was sent.
-2. Reservations wait, in fair order. Nothing waits while it holds one. Smaller ones overtake within
-   a headroom that the others cannot use, so neither kind can block the other.
-3. If slow clients hold the memory that is missing, their connections are closed, largest first.
-4. Far beyond the budget, which only unreserved allocations can cause, any connection is closed.
+`MemoryBudget` is like a semaphore that counts bytes. Its usage has two parts:
+
+* Reserved bytes. Work that is about to allocate more than `UNRESERVED_BYTES` first covers them with
+  a `Reservation`. If there is no room, the work frees all that it has built, waits, and starts
+  again. No work waits while it holds a reservation, so reservations cannot deadlock.
+* Buffered bytes: the connections' buffers, which include all small requests and responses. These
+  are only summed up now and then, so that an ordinary call pays almost nothing for the budget.
+
+As the budget fills up, these measures apply:
+
+1. Above 1/2 of the budget, memory is *tight*. Streams stop queueing: each pauses until its client
+   has read what it was sent.
+2. Above 13/16, reservations wait, and are admitted in fair order among users and connections. So
+   that a large waiter cannot block all small calls, a further 1/8 of the budget is the *headroom*,
+   to which the smallest waiters are admitted out of order. Those are called *overtakers*. Admission
+   in fair order ignores the overtakers' memory, so small calls cannot starve a large one either.
+3. If slow clients hold the memory that a waiter needs, their connections are closed, largest first.
+4. Above 5/4, which only unreserved allocations can cause, the largest connections are closed, even
+   if they are not slow.
+
+For example, with a budget of 256 MiB, memory is tight above 128 MiB, reservations in fair order
+fill up to 208 MiB, the headroom is 32 MiB, and any connection may be closed above 320 MiB:
+
+* List A reserves 200 MiB. Memory is now tight.
+* List B needs 100 MiB. It waits, because 200 + 100 exceeds 208.
+* List C needs 10 MiB, and 200 + 10 exceeds 208 too. But a waiter may take up to half of the free
+  headroom, here 16 MiB, so C is admitted as an overtaker. The next one may take 11 MiB.
+* A get of a small key needs no reservation, and is served at once.
+* B is admitted when A's client has read so much that the usage, without C's, is at most 108 MiB.
+  If that client stops reading instead, its connection is closed after about 15 seconds.
 """
 
 import asyncio
@@ -26,12 +52,21 @@ UNRESERVED_BYTES: Final = 32 << 10
 _MEASUREMENTS_PER_BUDGET: Final = 16
 """The connections are measured whenever they have buffered 1/N of the budget."""
 _RECHECK_DELAY_S: Final = 0.002
+"""The least time from a change in usage to the measurement that may admit waiters. All changes in
+that time share the measurement.
+"""
 _RECHECK_DELAY_PER_CONNECTION_S: Final = 20e-6
-"""Changes within this delay share one measurement, which so takes at most a tenth of the time."""
+"""Added to `_RECHECK_DELAY_S` for each connection. A measurement visits every connection, so the
+delay grows with their number, and measuring takes at most 10 % of the event loop's time.
+"""
 _TRIM_INTERVAL_S: Final = 0.1
+"""The least time between two attempts to return free heap to the kernel while memory is tight."""
 _BUDGET_COST_S: Final = 0.1
-"""What reserving the whole budget costs in the fair queue."""
+"""The fair queue counts costs in seconds. A reservation of the whole budget is charged this much,
+and a smaller one proportionally less.
+"""
 _MIN_SLOW_BUFFER_BYTES: Final = 1024
+"""A connection that buffers less than this is not counted as slow."""
 _MAX_CHECKS_TO_DRAIN: Final = 300
 _SLOW_CHECKS: Final = 15
 """A client is slow if, at its rate over this many checks, it would need more than
@@ -59,7 +94,7 @@ class MemoryConsumer(Protocol):
 
     @property
     def has_unread_responses(self) -> bool:
-        """Whether some of `buffered_bytes` wait for the client to read them."""
+        """Whether `buffered_bytes` includes responses that the client has yet to read."""
 
     @property
     def transferred_bytes(self) -> int:
@@ -85,16 +120,18 @@ class Reservation:
         self._request_bytes = 0
 
     def take(self, size: int) -> None:
-        """Covers `size` more bytes that are about to be allocated.
+        """Reserves `size` more bytes, which the caller is about to allocate.
 
-        Raises `MemoryUnavailableError`, and then holds nothing.
+        If there is no room, releases the whole reservation and raises `MemoryUnavailableError`.
+        The caller must then free what it has built, and call `wait`.
         """
         budget = self._budget
         needed = self._needed_bytes = min(self._needed_bytes + size, budget.max_reservation_bytes)
         if needed <= self.size_bytes or needed <= UNRESERVED_BYTES:
             return
         if not budget.has_room(needed, self.size_bytes):
-            # Doubled, so that a read that keeps growing is restarted only a few times.
+            # Wait for at least twice the bytes held so far. The work starts over after each wait,
+            # so without doubling, a read that keeps growing would be restarted many times.
             needed = min(max(needed, 2 * self.size_bytes), budget.max_reservation_bytes)
             self.release()
             self._needed_bytes = needed
@@ -102,16 +139,17 @@ class Reservation:
         self.resize(needed)
 
     def wait(self, resume: Callable[[], None]) -> None:
-        """Waits for the memory that `take` has failed to get, so that the same calls of `take`
-        then succeed. `resume` is called with the memory, unless `release` ends the wait first.
+        """Queues this reservation for the memory that `take` failed to get. `resume` is called once
+        the memory is reserved, unless `release` ends the wait first. The work can then repeat its
+        calls of `take`, which succeed up to that size.
         """
         self.waiter = _Waiter(self, self._needed_bytes, resume)
         self._needed_bytes = 0
         self._budget.enqueue(self.waiter)
 
     def try_resize(self, size: int) -> bool:
-        """Sets the size, for memory that cannot wait. Returns False instead if growing would
-        exhaust the budget.
+        """Sets the reservation's size, for work that cannot wait for memory. Returns False, and
+        changes nothing, if growing would bring the budget close to exhaustion.
         """
         budget = self._budget
         if size - self.size_bytes > max(0, budget.capacity_bytes * 15 // 16 - budget.used_bytes):
@@ -126,17 +164,21 @@ class Reservation:
         self.size_bytes = size
 
     def cover_request(self, size: int) -> None:
-        """Declares that `size` of the reserved bytes are a request that its service may queue."""
+        """Declares that `size` of the reserved bytes hold a request that its service may queue, so
+        that `try_resize_for_requests` does not reserve them a second time.
+        """
         self._budget.reserved_request_bytes += size - self._request_bytes
         self._request_bytes = size
 
     def try_resize_for_requests(self, size: int) -> bool:
-        """Like `try_resize`, for queued requests. Those with a reservation do not count twice."""
+        """Like `try_resize`, for a queue that holds `size` bytes of requests. The bytes of requests
+        that have their own reservation (`cover_request`) are subtracted.
+        """
         return self.try_resize(max(0, size - self._budget.reserved_request_bytes))
 
     def set_client_paced(self, *, is_paced: bool) -> None:
-        """Sets whether the release depends on the client sending or reading. If so, the memory
-        counts against its connection if that is slow.
+        """Sets whether this reservation is held until its client has sent or read more data. If so,
+        the slow-client check counts the reserved bytes as held by that client's connection.
         """
         if is_paced:
             self._budget.client_paced.add(self)
@@ -152,26 +194,32 @@ class Reservation:
             self.resize(0)
         if self.waiter is not None:
             self.waiter.leave()
-            self._budget.on_usage_changed()  # the next waiter may fit
+            # The waiter behind the cancelled one may be small enough to be admitted now.
+            self._budget.on_usage_changed()
 
 
 class _Waiter:
+    """A queued request for `size` bytes. It is in both of the budget's queues."""
+
     def __init__(self, reservation: Reservation, size: int, resume: Callable[[], None]) -> None:
         self.reservation = reservation
         self.size = size
         self._resume: Callable[[], None] | None = resume
         self.checks_as_first = 0
+        """How many slow-client checks have found this waiter at the front of the fair queue."""
 
     def __lt__(self, other: "_Waiter") -> bool:
         return self.size < other.size
 
     @property
     def is_stale(self) -> bool:
-        """Whether it has got its memory, or was cancelled. Its queues drop it lazily."""
+        """Whether this waiter was admitted or cancelled. The queues drop stale waiters lazily."""
         return self.reservation.waiter is not self
 
     def leave(self) -> Callable[[], None]:
-        """Makes it stale, and returns `resume`, through which it would keep its call's request."""
+        """Marks this waiter stale and returns its callback. The queues drop stale waiters only
+        later, so keeping the callback here would keep the call's request in memory.
+        """
         resume = self._resume
         assert resume is not None
         self._resume = None
@@ -180,7 +228,13 @@ class _Waiter:
 
 
 class _Overtaker:
-    """A reservation in the headroom. Its memory then passes to its connection's buffers."""
+    """Tracks how much of the headroom is still used by a reservation that was admitted out of
+    order.
+
+    Releasing the reservation does not free the headroom, because the response is then in the
+    connection's buffers. It counts until the connection has transferred as many bytes as were
+    reserved, or buffers less.
+    """
 
     def __init__(self, reservation: Reservation, connection: MemoryConsumer | None) -> None:
         self._reservation = reservation
@@ -188,8 +242,8 @@ class _Overtaker:
         transferred = 0 if connection is None else connection.transferred_bytes
         self._transferred_when_sent = transferred + reservation.size_bytes
         self.held_bytes = reservation.size_bytes
-        """An estimate of its memory that is still in use. It never grows: what a restarted call
-        reserves later is not in the headroom.
+        """An estimate of the headroom that is still in use. It never grows: if the call restarts
+        and reserves more, that memory is not part of the headroom.
         """
 
     def measure(self) -> None:
@@ -204,7 +258,9 @@ class _Overtaker:
 
 
 class _Progress:
-    """A connection's bytes when it last made enough progress, and the checks since then."""
+    """Tracks whether a connection is slow. It stores the bytes that the connection held and had
+    transferred when it last made enough progress, and counts the slow-client checks since then.
+    """
 
     def __init__(self, held: int, transferred: int) -> None:
         self._held = held
@@ -214,7 +270,9 @@ class _Progress:
         """How many of the latest checks in a row found unread responses."""
 
     def check(self, held: int, transferred: int) -> "_Progress":
-        """Returns the state after another check."""
+        """Records a slow-client check. Returns this object if the connection is still too slow, and
+        a new baseline if it has transferred enough or the bytes that it holds have over doubled.
+        """
         self.slow_checks = min(self.slow_checks + 1, _SLOW_CHECKS)
         drained = (transferred - self._transferred) * _MAX_CHECKS_TO_DRAIN
         # Safety: a client that reads a trickle must not hold the memory forever.
@@ -228,7 +286,10 @@ class MemoryBudget:
     def __init__(self, capacity_bytes: int, refusals: Refusals) -> None:
         self.capacity_bytes = capacity_bytes
         self._granted_bytes = capacity_bytes
-        """The capacity, or after it has shrunk, the least usage since then if that is more."""
+        """The base of the limit above which any connection is closed. It equals the capacity,
+        except after `resize` has lowered that below the usage. It then follows the usage down, so
+        that shrinking the budget closes no connection.
+        """
         self._max_heap_bytes = capacity_bytes * 5 // 4
         self.refusals = refusals
         self._loop = asyncio.get_running_loop()
@@ -239,15 +300,16 @@ class MemoryBudget:
         self.reserved_request_bytes = 0
         """The total of `Reservation.cover_request`."""
         self.is_tight = False
-        """Whether over half is used, so that a stream with unsent data may queue no more."""
+        """Whether over half of the budget is used. A stream with unsent data then queues no more.
+        """
         self.is_exhausted = False
-        """Whether all is used. Reservations never cause it."""
+        """Whether the usage exceeds the budget. Admitting a reservation never causes this."""
         self.is_contended = False
         """Whether work may be waiting, so that `on_usage_changed` must be called."""
         self._measured_bytes = self._unmeasured_bytes = 0
         self._waiters: FairQueue[_Waiter] = FairQueue()
         self._waiters_by_size: list[_Waiter] = []
-        """The same waiters, as a heap."""
+        """The same waiters as in `_waiters`, as a heap with the smallest first."""
         self._overtakers: list[_Overtaker] = []
         self._overtaker_bytes = 0
         self._is_recheck_scheduled = False
@@ -256,7 +318,9 @@ class MemoryBudget:
 
     @property
     def used_bytes(self) -> int:
-        """The reserved and the buffered bytes. Some of the latter may have been sent since."""
+        """The reserved plus the buffered bytes. Bytes that were sent after the last measurement are
+        still included.
+        """
         return self.reserved_bytes + self._measured_bytes + self._unmeasured_bytes
 
     @property
@@ -266,6 +330,7 @@ class MemoryBudget:
 
     @property
     def max_reservation_bytes(self) -> int:
+        """The largest size that `Reservation.take` reserves, even if the work needs more."""
         return self.capacity_bytes * 13 // 16
 
     def has_room(self, size: int, held: int = 0) -> bool:
@@ -274,11 +339,15 @@ class MemoryBudget:
         return has_turn and self.used_bytes - held <= self._max_used_beside(size)
 
     def _max_used_beside(self, size: int) -> int:
-        """The largest reservation must fit beside the buffers that open streams always have."""
+        """Returns the highest usage at which a reservation of `size` bytes is admitted in order.
+
+        The result has a lower bound, because open streams always buffer something. Without it, the
+        largest reservation would wait forever for a usage of zero.
+        """
         return max(self.capacity_bytes // 8, self.max_reservation_bytes - size)
 
     def resize(self, capacity_bytes: int) -> None:
-        """Changes the capacity. What is already in use stays so, and closes no connection."""
+        """Changes the capacity. Shrinking it below the current usage closes no connection."""
         self.capacity_bytes = capacity_bytes
         self._update_pressure()
         self.on_usage_changed()
@@ -294,13 +363,16 @@ class MemoryBudget:
         flow = waiter.reservation.flow
         self._waiters.push(flow, waiter)
         heappush(self._waiters_by_size, waiter)
-        # Charged in advance, so that others overtake it until they have had as much.
+        # Charge the client for the reservation now, not on admission, so that the fair queue serves
+        # other clients first until they have reserved as many bytes.
         self._waiters.charge(flow, _BUDGET_COST_S * waiter.size / self.capacity_bytes)
         self.is_contended = True
         self.on_usage_changed()
 
     def record_buffered(self, size: int) -> None:
-        """Records that a connection has buffered `size` more bytes, or with 0, has sent some."""
+        """Records that a connection has buffered `size` more bytes. A connection whose buffer has
+        drained passes 0, so that waiting work is reconsidered.
+        """
         self._unmeasured_bytes += size
         if self._unmeasured_bytes * _MEASUREMENTS_PER_BUDGET >= self.capacity_bytes:
             self._measure()
@@ -322,21 +394,24 @@ class MemoryBudget:
         self.is_tight = 2 * used > self.capacity_bytes
         self.is_exhausted = used > self.capacity_bytes
         if self.is_tight and self._loop.time() >= self._next_trim_at:
-            # The heap keeps what small buffers have freed, and large ones are mapped beside it.
+            # malloc keeps the pages of freed small buffers, and maps new pages for large ones.
+            # Without trimming, the process would hold both, far beyond the budget.
             self._next_trim_at = self._loop.time() + _TRIM_INTERVAL_S
             trim_heap(self._max_heap_bytes)
         if self.is_exhausted:
             self.is_contended = True
 
     def on_usage_changed(self) -> None:
-        """Lets waiting work continue soon, if there is room for it by then."""
+        """Schedules a measurement that admits the waiters that fit, if any work may be waiting."""
         if self.is_contended and not self._is_recheck_scheduled:
             self._is_recheck_scheduled = True
             delay = _RECHECK_DELAY_S + _RECHECK_DELAY_PER_CONNECTION_S * len(self.connections)
             self._loop.call_later(delay, self._recheck)
 
     def _recheck(self) -> None:
-        """Resumes the work for which there is room now."""
+        """Measures the usage, closes connections if it is far over the budget, and admits the
+        waiters that fit.
+        """
         self._is_recheck_scheduled = False
         self._measure()
         excess = self.used_bytes - self._granted_bytes * 5 // 4
@@ -347,11 +422,14 @@ class MemoryBudget:
         self.is_contended = self.is_exhausted or self.waiting_count > 0
 
     def _admit_in_order(self) -> None:
-        """Ignores the overtakers' memory, so that they cannot delay the first waiter."""
+        """Admits waiters in fair order, until one does not fit. The overtakers' memory is ignored,
+        or a steady flow of small calls could keep the first waiter out forever.
+        """
         while self.waiting_count:
             waiter = self._waiters.peek()
             if not waiter.is_stale:
-                # Safety: admitting it now would exceed the memory budget.
+                # Safety: a waiter that does not fit must keep waiting, because admitting it would
+                # exceed the memory budget.
                 if self.used_bytes - self._overtaker_bytes > self._max_used_beside(waiter.size):
                     return
                 self._admit(waiter)
@@ -359,8 +437,9 @@ class MemoryBudget:
         self._waiters_by_size.clear()
 
     def _admit_smallest(self) -> None:
-        """Admits waiters to the headroom. Each leaves as much of it as it takes, so that slow
-        clients always leave room for smaller calls (Choudhury and Hahne, 1998).
+        """Admits the smallest waiters to the headroom, out of order. Each may take at most half of
+        the free headroom, so that slow clients always leave room for smaller calls (dynamic
+        thresholds: Choudhury and Hahne, 1998).
         """
         waiters = self._waiters_by_size
         connections: dict[object, MemoryConsumer] = {}
@@ -385,14 +464,18 @@ class MemoryBudget:
     def check_slow_clients(self) -> None:
         """Closes slow clients' connections if they keep other work waiting. Runs every second."""
         self._measure()
-        self.on_usage_changed()  # a transport does not report sending its last bytes
+        # A transport does not report when it has sent its last buffered bytes, so memory may have
+        # become free unnoticed. Give the waiters a chance at each check.
+        self.on_usage_changed()
         self._waiters.remove(lambda waiter: waiter.is_stale)
         self._waiters_by_size = [each for each in self._waiters_by_size if not each.is_stale]
         heapify(self._waiters_by_size)
         previous = self._progress
         self._progress = {}
         if self.used_bytes <= self.capacity_bytes // 8:
-            if previous:  # a backlog has just ended, and the heap would keep its buffers
+            # If the previous check tracked connections, a backlog has just ended. Return its freed
+            # buffers to the kernel, because malloc would keep them.
+            if previous:
                 trim_heap(0)
             return
         slow: list[tuple[int, MemoryConsumer]] = []
@@ -401,7 +484,8 @@ class MemoryBudget:
             progress = previous.get(connection) or _Progress(0, 0)
             progress = progress.check(held, connection.transferred_bytes)
             self._progress[connection] = progress
-            # With nearly empty buffers, it is the member that is slow.
+            # A connection with nearly empty buffers is waiting for the member, not the other way
+            # round, so its low transfer rate must not get it closed as a slow client.
             has_backlog = connection.buffered_bytes >= _MIN_SLOW_BUFFER_BYTES
             if has_backlog and progress.slow_checks == _SLOW_CHECKS:
                 slow.append((held, connection))
@@ -415,10 +499,13 @@ class MemoryBudget:
             allowed = self._max_used_beside(first.size)
             first.checks_as_first += 1
             if first.checks_as_first > _MAX_CHECKS_TO_DRAIN:
-                # Prompt clients have drained by now. Other traffic can disguise a stalled call.
+                # The first waiter has waited so long that every prompt client has read its
+                # responses. Treat all connections as slow, because other traffic on a connection
+                # can hide a stalled call that holds memory.
                 slow = self._holdings()
         if 0 < self.used_bytes - allowed <= self._total_bytes(not_reading):
-            # They are what is in the way, whereas the other slow connections may just be idle.
+            # Closing the clients that leave responses unread can free enough memory. Close only
+            # those, until all waiters fit: the other slow connections may just be idle.
             wanted = self.used_bytes + sum(waiter.size for waiter in self._waiters_by_size)
             self._close_largest(not_reading, wanted - self.max_reservation_bytes, Limit.SLOW_CLIENT)
         else:

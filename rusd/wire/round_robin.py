@@ -10,6 +10,7 @@ from rusd.runtime.fair_queue import FairQueue, StepTimer
 from rusd.runtime.steps import STEP_DURATION_S, LoopShare
 
 _INPUT_BYTE_COST_S: Final = 1e-7
+"""The estimated time to handle one byte of input, which the fair queue charges in advance."""
 _MAX_BURST_SLICES: Final = 4
 """Queued work simply takes turns for this many time slices. Only a longer backlog is worth the fair
 queue, which makes an interpreted get on 64 connections a tenth slower.
@@ -41,7 +42,7 @@ class RoundRobinScheduler:
         """The queued items in order of arrival, with the arguments of `enqueue`."""
         self._backlog_slices = 0
         self._fair_queue: FairQueue[Schedulable] | None = None
-        """The same items, during a backlog of over `_MAX_BURST_SLICES`."""
+        """The same items as in `_items`, once a backlog has outlasted `_MAX_BURST_SLICES`."""
 
     @property
     def queued_count(self) -> int:
@@ -63,7 +64,8 @@ class RoundRobinScheduler:
     def enqueue(self, item: Schedulable, user: str = "", input_bytes: int = 0) -> None:
         """Queues `item`, so that `run` calls its `run_step` within the share of `user`.
 
-        `input_bytes` are charged in advance, so that one request overtakes a burst of them.
+        `input_bytes` is the size of the item's pending input. It is charged in advance, so that a
+        connection with one request goes before a connection with a burst of requests.
         """
         if item not in self._items:
             self._items[item] = user, input_bytes
@@ -73,7 +75,9 @@ class RoundRobinScheduler:
 
     def _push(self, queue: FairQueue[Schedulable], item: Schedulable) -> None:
         user, input_bytes = self._items[item]
-        queue.push((user, id(item)), item)  # by ID, so that it can be freed when idle
+        # The flow's key has the item's ID, not the item. The queue remembers idle flows, and would
+        # otherwise keep closed connections in memory.
+        queue.push((user, id(item)), item)
         queue.charge((user, id(item)), min(input_bytes * _INPUT_BYTE_COST_S, STEP_DURATION_S))
 
     def exhaust_slice(self) -> None:
@@ -98,7 +102,9 @@ class RoundRobinScheduler:
                 self._backlog_slices = 0
             else:
                 if self._fair_queue is not None:
-                    self.exhaust_slice()  # or more connections would buy more immediate work
+                    # During a lasting backlog, new work must go through the fair queue too. If it
+                    # ran at once, a client could get more time by opening more connections.
+                    self.exhaust_slice()
                 self._wake()
 
     def _run_in_turn(self, share: LoopShare) -> None:

@@ -66,7 +66,8 @@ class Server:
         self.dispatcher.register([m for m in methods if isinstance(m, UnaryMethod)])
         streams = [m for m in methods if isinstance(m, StreamMethod)]
         self.in_process.register(streams)
-        # As in etcd, clients with TLS may use HTTP/2 for plain requests too.
+        # As in etcd, a client with TLS may also send plain (non-gRPC) HTTP requests over HTTP/2, so
+        # the TLS routers get a method that passes those to the HTTP handler.
         plain = plain_http_method(http)
         self.grpc_router = Router(self.dispatcher.batches, streams, limits)
         self.tls_routers = {
@@ -286,8 +287,9 @@ class _ProtocolSniffer(asyncio.Protocol):
         if not remote_address(transport) and isinstance(
             transport.get_extra_info("sockname"), tuple
         ):
-            # Reset before it was accepted. Its requests are still readable, but would have no
-            # address for the audit log or for fair queuing.
+            # A TCP connection without a remote address was reset before it was accepted. Its
+            # requests are still readable, but would have no address for the audit log or for fair
+            # queuing.
             self._transport.abort()
 
     def connection_lost(self, _exc: Exception | None) -> None:
@@ -333,7 +335,8 @@ class _ProtocolSniffer(asyncio.Protocol):
             data = data[len(PREFACE) :]
             limits = server.limits
             if ListenerProtocols.HTTP in detected:
-                # etcd serves such a connection with net/http, which has no ping policy.
+                # Do not limit the client's pings on an HTTP/2 connection that may carry plain HTTP.
+                # etcd serves such a connection with Go's net/http, which has no ping policy.
                 limits = replace(limits, keepalive_min_time=0.0)
             protocol = Http2Connection(server.dispatcher, router, server, limits, server.log)
         else:

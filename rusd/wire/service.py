@@ -61,7 +61,7 @@ class Responder(Protocol):
 
 
 def flow_of(caller: Responder) -> Flow:
-    """Returns whose share a caller's work is in."""
+    """Returns the key under which fair queues schedule a caller's work: its user and address."""
     identity = caller.identity
     return "" if identity is None else identity.user, caller.remote
 
@@ -196,12 +196,13 @@ class UnaryMethod:
     path: str
     """The method's `:path`, such as "/package.Service/Method"."""
     handle: Callable[[list[UnaryCall]], None]
-    """If it raises, the whole batch fails. See `fail_on_bug`."""
+    """Handles a batch of calls. If it raises, the whole batch fails. See `fail_on_bug`."""
 
 
 class ResponseSlot(Protocol):
-    """A stream's part in the back-pressure of its HTTP/2 connection. The in-process calls that
-    serve the stream use it, one at a time, as a unary call uses its `UnaryClient`.
+    """Permission to build a large response for a stream, which counts towards the limit of the
+    stream's HTTP/2 connection. The in-process calls that serve the stream use the slot one at a
+    time, as a unary call uses its `UnaryClient`.
     """
 
     def try_acquire(self) -> bool:
@@ -211,7 +212,7 @@ class ResponseSlot(Protocol):
         """Like `UnaryClient.defer`."""
 
     def release(self) -> None:
-        """Frees the slot, or stops waiting for it. Does nothing if it is neither."""
+        """Frees the slot, or stops waiting for it. Does nothing if neither held nor awaited."""
 
 
 class ServerStream(Protocol):
@@ -227,7 +228,7 @@ class ServerStream(Protocol):
 
     @property
     def response_slot(self) -> ResponseSlot | None:
-        """None if the client's connection carries only one call at a time."""
+        """The stream's `ResponseSlot`, or None if its connection carries one call at a time."""
 
     @property
     def closed(self) -> bool:

@@ -28,7 +28,7 @@ class StreamedCall:
         self._on_cancel: Callable[[], None] | None = None
         self._timer: asyncio.TimerHandle | None = None
 
-    # `StreamHandler`, which the transport calls.
+    # --- `StreamHandler`, called by the transport --------------------------------------------
 
     def message(self, data: bytes) -> None:
         if not self._has_request:
@@ -48,7 +48,7 @@ class StreamedCall:
             self._stop_waiting()
             resume()
 
-    # Back-pressure between the messages of a response.
+    # --- waiting for the client to read, between the messages of a response ------------------
 
     def wait_until_writable(self, timeout_s: float | None, done: Callable[[bool], None]) -> None:
         """Calls `done` with True once the congested stream has drained, or with False after the
@@ -68,7 +68,8 @@ class StreamedCall:
             self._timer.cancel()
             self._timer = None
 
-    # `UnaryClient`, which the pipeline calls. There is one call, so its tag is ignored.
+    # The methods below implement `UnaryClient` for the request pipeline. This object has only one
+    # call, so they ignore the tag that identifies it.
 
     def is_awaiting(self, _tag: int) -> bool:
         return not self._is_closed
@@ -89,7 +90,10 @@ class StreamedCall:
         self.fail(tag, None)
 
     def fail(self, _tag: int, status: Status | None) -> None:
-        self._on_cancel = None  # breaks the reference cycle
+        # The cancel callback refers back to this call, so drop it to break the reference cycle.
+        self._on_cancel = None
         self._stop_waiting()
-        if not self._is_closed:  # else the caller of `closed` sets the status
+        # If the transport has called `closed`, it sets the stream's status itself, for example
+        # DEADLINE_EXCEEDED. Finishing the stream here could replace that status.
+        if not self._is_closed:
             self.stream.finish(status)

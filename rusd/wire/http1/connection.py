@@ -40,7 +40,7 @@ class Http1ConnectionOwner(Protocol):
 
     @property
     def refusals(self) -> Refusals:
-        """Where a request that meets a limit is reported."""
+        """Counts and logs the requests that are rejected for exceeding a limit."""
 
 
 class UpgradedProtocol(HttpStreamListener, Protocol):
@@ -48,7 +48,9 @@ class UpgradedProtocol(HttpStreamListener, Protocol):
 
     @property
     def wants_input(self) -> bool:
-        """Whether `feed` may be called. Once it may again, call `Http1Exchange.resume_input`."""
+        """Whether `feed` may be called. When this becomes true again, the protocol must call
+        `Http1Exchange.resume_input`.
+        """
 
     @property
     def buffered_bytes(self) -> int:
@@ -171,7 +173,9 @@ class Http1Exchange:
         self.keep_alive = self.keep_alive and not connection.draining
         if not self.keep_alive:
             fields = [*fields, ("Connection", "close")]
-        elif not self._chunked and not self.is_streaming:  # HTTP/1.0 (RFC 9112 appendix C.2.2)
+        elif not self._chunked and not self.is_streaming:
+            # An HTTP/1.0 client assumes that the connection closes, unless the response says
+            # otherwise (RFC 9112 appendix C.2.2).
             fields = [*fields, ("Connection", "keep-alive")]
         try:
             reason = HTTPStatus(status).phrase
@@ -207,8 +211,8 @@ class Http1Connection(asyncio.Protocol):
     are parsed and queued at once.
     """
     MAX_UPGRADED_PARSE_BYTES: Final = 2048
-    """Maximum bytes passed to an `UpgradedProtocol` at a time. As many bytes of empty WebSocket
-    frames take about a millisecond.
+    """Maximum bytes passed to an `UpgradedProtocol` at a time. Parsing this many bytes of empty
+    WebSocket frames takes about a millisecond.
     """
 
     def __init__(
@@ -270,9 +274,10 @@ class Http1Connection(asyncio.Protocol):
         self._owner.add_connection(self)
 
     def _limit_write_buffer(self) -> None:
-        """Sets the transport's water marks. While memory is tight, any unsent byte pauses.
+        """Sets the transport's water marks. While memory is tight, any unsent byte pauses writing.
 
-        The kernel's buffer keeps the link busy. More would mostly be converted for frozen clients.
+        The marks are low, because the kernel's buffer keeps the link busy. A larger buffer would
+        mostly hold JSON that was converted for clients that have stopped reading.
         """
         self._must_drain = self._owner.is_memory_tight
         if self._transport is not None:
@@ -335,7 +340,9 @@ class Http1Connection(asyncio.Protocol):
         self.write_paused = False
         self._owner.on_buffered(0)
         if self._upgraded is not None:
-            self.process_input()  # first, or a long response would keep a ping waiting
+            # Process the WebSocket's input before the response continues. A long response would
+            # fill the write buffer again at once, and the client's pings would get no pong.
+            self.process_input()
         exchange = self._exchange
         if exchange is not None and exchange.listener is not None:
             exchange.listener.writable()
@@ -478,8 +485,10 @@ class Http1Connection(asyncio.Protocol):
 
     @property
     def is_congested(self) -> bool:
-        """Whether a response must wait. After a failed write, the transport discards data without
-        pausing, and reports the loss only in a later event loop iteration.
+        """Whether a streamed response must stop writing for now.
+
+        A closing transport counts as congested. After a failed write, the transport discards data
+        without pausing, and reports the lost connection only in a later event loop iteration.
         """
         if self._transport is None or self._transport.is_closing():
             return True

@@ -92,14 +92,18 @@ class RequestParser:
         except httptools.HttpParserCallbackError as error:
             if isinstance(error.__context__, HttpParseError):
                 raise error.__context__ from None
-            if isinstance(error.__context__, ValueError):  # from `urlsplit` or `int`
+            # The `on_` callbacks raise ValueError if they cannot decode or split the request
+            # target, or cannot convert Content-Length to an integer.
+            if isinstance(error.__context__, ValueError):
                 raise HttpParseError(400, "malformed request target or header") from None
             raise
         except httptools.HttpParserError as error:
             raise HttpParseError(400, f"malformed request: {error}") from None
         else:
             return b""
-        # Within an `except` block, its exception would replace the `__context__` used above.
+        # The request asked for an upgrade that the server ignores, so parse it again without that
+        # header. This must happen outside the `except` block, whose exception would replace the
+        # `__context__` through which the callbacks' errors are recognized above.
         return self._parse(self._head_without_upgrade(target) + rest)
 
     def _head_without_upgrade(self, target: bytes) -> bytes:
@@ -126,7 +130,8 @@ class RequestParser:
     def on_header(self, name: bytes, value: bytes) -> None:
         self._count_head_bytes(len(name) + len(value) + 4)
         if not self._in_head:
-            return  # a trailer field, not a header
+            # A field after the body is a trailer. It must not be merged into the headers.
+            return
         key = name.decode("latin-1").lower()
         text = value.decode("latin-1").strip(" \t")
         headers = self._headers
@@ -145,10 +150,13 @@ class RequestParser:
         version = self._parser.get_http_version()
         if version not in ("1.0", "1.1"):
             raise HttpParseError(400, "malformed request line")
-        if self._parser.get_method() == b"CONNECT":  # llhttp always takes it for an upgrade
+        # The llhttp parser treats every CONNECT request as an upgrade, so parsing it again without
+        # the Upgrade header, as `_parse` does, would never end.
+        if self._parser.get_method() == b"CONNECT":
             raise HttpParseError(400, "CONNECT is not supported")
         coding = headers.get("transfer-encoding")
-        # llhttp rejects a request that has both Transfer-Encoding and Content-Length.
+        # Only the chunked transfer coding is supported. A request that has both Transfer-Encoding
+        # and Content-Length needs no check here, because the llhttp parser rejects it.
         if coding is not None and coding.lower() != "chunked":
             ends_with_chunked = coding.lower().rpartition(",")[2].strip() == "chunked"
             raise HttpParseError(501 if ends_with_chunked else 400, "unsupported transfer coding")

@@ -67,7 +67,7 @@ class WebSocket:
             fields.append(("Sec-WebSocket-Protocol", subprotocol))
         self._exchange.switch_protocols(fields, self)
 
-    # Called by the handler.
+    # --- called by the HTTP handler ----------------------------------------------------------
 
     def receive(self, on_message: Callable[[bytes], None], held_bytes: int = 0) -> None:
         """Passes the next message to `on_message`, unless the socket closes first.
@@ -107,7 +107,7 @@ class WebSocket:
         self.listener = None
         self._close(CloseCode.NORMAL_CLOSURE)
 
-    # Called by the connection.
+    # --- called by the HTTP/1.1 connection ---------------------------------------------------
 
     @property
     def wants_input(self) -> bool:
@@ -130,15 +130,22 @@ class WebSocket:
                     self._messages.append(bytes(self._partial_message))
                     self._message_bytes += len(self._partial_message)
                     self._partial_message.clear()
-            frame.data = b""  # `_protocol` keeps its last frame until the next one is complete
+            # `_protocol` keeps its last frame until the next one is complete. Empty the frame, or
+            # its payload would stay in memory without counting towards the memory budget.
+            frame.data = b""
         if self._protocol.state is State.OPEN:
-            self._flush()  # pongs
+            # Send the pongs that `_protocol` has queued in response to the client's pings.
+            self._flush()
             self._schedule_delivery()
-        else:  # `_protocol` has responded to a close frame or a protocol error
+        else:
+            # `_protocol` got a close frame or invalid input, and has queued its own close frame.
+            # Send that frame, and end the call.
             self._close(CloseCode.NORMAL_CLOSURE)
 
     def drain(self) -> None:
-        if self.listener is None:  # no call has started
+        # The handler sets `listener` when it starts a call. Without a call in flight, the socket
+        # can close at once for the server's shutdown.
+        if self.listener is None:
             self._close(CloseCode.GOING_AWAY)
 
     def writable(self) -> None:
@@ -148,7 +155,7 @@ class WebSocket:
     def closed(self) -> None:
         self._close(CloseCode.ABNORMAL_CLOSURE)
 
-    # Called by the scheduler.
+    # --- called by the round-robin scheduler -------------------------------------------------
 
     def run_step(self) -> bool:
         """Delivers one message. Implements `Schedulable`."""
@@ -193,7 +200,8 @@ class WebSocket:
         if self.is_finished:
             return
         self.is_finished = True
-        self._protocol.fail(code)  # unlike `send_close`, this also frees its input buffer
+        # `fail` queues a close frame like `send_close`, but also frees the protocol's input buffer.
+        self._protocol.fail(code)
         self._flush()
         self._drop_messages()
         self._on_message = None

@@ -83,7 +83,9 @@ class BackpressureQueue:
         return True
 
     def end_large_response(self, stream_id: int) -> None:
-        """Frees the place of a stream that stays open, or ends its wait for one."""
+        """Stops counting a stream towards `max_concurrent_large_responses` although it stays open,
+        or cancels its wait for permission to build a large response.
+        """
         self._large_response_stream_ids.discard(stream_id)
         self.deferred_calls.pop(stream_id, None)
 
@@ -121,7 +123,8 @@ class BackpressureQueue:
 
     def resume_deferred(self) -> None:
         """Resumes the calls that have waited longest to build a large response, as far as the
-        connection's limits allow. Those that are small after all then share a socket write.
+        connection's limits allow. Resuming several at once lets responses that turn out to be small
+        share one socket write.
         """
         while self.deferred_calls and self._has_build_capacity():
             stream_id = next(iter(self.deferred_calls))

@@ -1,7 +1,43 @@
 """Tracks the open calls of one HTTP/2 connection: requests, responses, deadlines and cancellation.
 
+One connection carries thousands of concurrent calls. Each can be reset, expire or be held up by
+flow control at any point, while its service still works on it. However a call ends, it must be
+counted once and its memory must be freed. And a small unary call must cost almost nothing.
+
 `Http2Connection` parses frames and passes them to `CallTable`, which dispatches the requests and
-encodes the services' responses as frames.
+encodes the services' responses as frames. The table has one record per call, by stream ID. A small
+unary call has a lightweight `OpenCall`. That is replaced by a full `Stream` when the call needs
+more, such as a request or response of several frames, an error, or a wait in its service.
+
+A unary call goes through these states, which `rusd.wire.http2.streams` defines:
+
+    state             event                                              next state
+    HEADERS_RECEIVED  the whole request arrives in one DATA frame        DISPATCHED
+                      the request needs the general path                 RECEIVING
+    RECEIVING         the request is complete                            DISPATCHED
+                      ... but the client has too many unread responses   HELD
+    HELD              the client has read enough responses               DISPATCHED
+    DISPATCHED        the service sends a small response                 (removed)
+                      the service sends any other response or an error   RESPONDING
+                      the client resets the stream, or the call expires  ABANDONED
+    RESPONDING        the trailers are written                           (removed)
+    ABANDONED         the service responds, and the response is dropped  (removed)
+
+A reset or an expiry leaves an ABANDONED record only if a service will still respond. Otherwise, as
+for a call that its service has deferred (`CallTable.defer`), the record is simply removed. A
+streaming call is a `Stream` in RECEIVING for its whole life.
+
+For example, a client gets a key on stream 5. The HEADERS frame creates an `OpenCall`, and the DATA
+frame adds the request to the dispatcher's batch of Range calls. Then one of three things happens:
+
+* The response has 100 bytes. `CallTable.reply` removes the record, and buffers three frames:
+  HEADERS, DATA and the trailers. No `Stream` was ever created.
+* The response has 1 MB, and the client's flow-control windows have the default 65,535 bytes. The
+  record becomes a `Stream` in RESPONDING. It sends 65,535 bytes and queues the rest, which follows
+  as WINDOW_UPDATE frames arrive.
+* The client resets the stream first. The record stays, as ABANDONED, until the service responds.
+  With more than `max_open_streams` such records, the connection stops parsing frames, so that
+  resetting streams does not let a client start unlimited work.
 """
 
 from __future__ import annotations
@@ -60,8 +96,11 @@ if TYPE_CHECKING:
     from rusd.wire.limits import ServerLimits
 
 _WAITING_CALL_BYTES: Final = 512
-"""Added to the size of a waiting request. With its `Stream`, such a call takes 3.6 kB."""
+"""Added to the request size of a unary call that waits in its service, for the memory budget. Such
+a call takes about 3.6 kB in all, most of which is counted with its `Stream`.
+"""
 _USUAL_HEADER_LIST_BYTES: Final = 1024
+"""The memory assumed for a call's headers. Larger header lists are counted by their size."""
 _HEADER_EXPANSION: Final = 2
 """About how many times larger in memory a header list is than its size in RFC 9113."""
 _TABLE_ENTRY_BYTES: Final = 100
@@ -125,6 +164,19 @@ class _CallExpirer:
 class CallTable:
     """The open gRPC calls of one HTTP/2 connection. It passes their requests to the services and
     encodes the responses. Services respond to unary calls through its `UnaryClient` methods.
+
+    Its attributes fall into these groups:
+
+    * The calls: `streams` has their records, and `_calls` is a shortcut to its dictionary.
+    * Flow control: `inbound` has the receive windows and the memory of requests, and `outbound` the
+      send windows and the frames to write.
+    * Work that waits: `backpressure` delays unary calls, and `congested_streams` pauses streaming
+      ones, while the client does not read. `_scheduled_streams` have request messages that wait for
+      event loop time. `has_too_many_abandoned_calls` stops frame parsing.
+    * Deadlines: `next_deadline` tells the server's one timer when to call `expire`.
+    * The client: `transport`, `remote` and `last_route`. `identity` and `identify` are part of
+      `UnaryClient` and stay None, because the calls of one connection can have different users.
+    * Shared by all connections: `limits`, the `memory` budget, the call `stats` and `_dispatcher`.
     """
 
     MAX_CLOSED_PER_STEP: Final = 50
@@ -258,7 +310,8 @@ class CallTable:
             and streams.abandoned_call_count <= self.limits.max_open_streams
         ):
             self.has_too_many_abandoned_calls = False
-            self.outbound.write(size=0)  # triggers a flush, which resumes frame parsing
+            # An empty write schedules a flush of the connection, which resumes frame parsing.
+            self.outbound.write(size=0)
         return None
 
     def may_build_large_response(self, stream_id: int) -> bool:
@@ -273,7 +326,9 @@ class CallTable:
             not self.outbound.queued_bytes
             and len(self._calls) <= self.limits.max_concurrent_large_responses
         ):
-            return True  # common case: too few calls to reach the limit
+            # In the common case, no response is queued and the connection has too few calls to
+            # exceed its limit on large responses, so the call need not be tracked.
+            return True
         return self.backpressure.may_build_large_response(stream_id)
 
     def is_awaiting(self, stream_id: int) -> bool:
@@ -288,12 +343,16 @@ class CallTable:
         call = self._calls.get(stream_id)
         if self.transport is None or call is None or call.state != DISPATCHED:
             return
-        self._ensure_stream(stream_id, call)  # only closing a `Stream` releases what is retained
+        # The call needs a full `Stream`, because only `_close_stream` takes the retained request
+        # out of the memory budget again if the client resets the call.
+        self._ensure_stream(stream_id, call)
         self.inbound.retain(stream_id, call.request_bytes + _WAITING_CALL_BYTES)
         self.backpressure.deferred_calls[stream_id] = retry
 
     def call_on_cancel(self, stream_id: int, cancel: Callable[[], None]) -> None:
-        """Counts the memory of a unary call that waits, and calls `cancel` once it is closed."""
+        """Counts the request of a unary call that waits in its service towards the memory budget.
+        Calls `cancel` when the call's stream closes, or at once if it already has.
+        """
         call = self._calls.get(stream_id)
         if self.transport is None or call is None or call.state != DISPATCHED:
             cancel()
@@ -318,15 +377,20 @@ class CallTable:
 
     @property
     def user(self) -> str:
-        """The name of the user of the latest call, or "". The connection works in its share."""
+        """The name of the user of the latest call, or "". The fair schedulers charge the
+        connection's work to this user.
+        """
         route = self.last_route
         return "" if route is None else self._dispatcher.user_of(self, route.head)
 
     # --- requests ----------------------------------------------------------------------------
 
     def count_header_list(self, size: int) -> None:
-        """Counts a decoded header list towards the memory budget, if it is unusually large. Any
-        open call may be the one that keeps it. Its block may be far smaller.
+        """Counts a decoded header list of `size` bytes towards the memory budget, if it is
+        unusually large. HPACK can expand a few received bytes into a large list.
+
+        The table does not track which calls keep such a list. It assumes that any open call may,
+        and that each list is as large as the largest.
         """
         if size > _USUAL_HEADER_LIST_BYTES:
             self._large_header_bytes = max(self._large_header_bytes, _HEADER_EXPANSION * size)
@@ -348,8 +412,8 @@ class CallTable:
             )
             return
         if method is not None and self.streams.draining and not method.is_plain_http:
-            # A stream could delay the shutdown indefinitely. gRPC clients transparently retry a
-            # refused stream on another server.
+            # The connection is shutting down, and a new streaming call could delay that
+            # indefinitely. gRPC clients transparently retry a refused stream on another server.
             self.reset(stream_id, ErrorCode.REFUSED_STREAM)
             return
         if method is None:
@@ -440,7 +504,9 @@ class CallTable:
                     text = "grpc: a unary call must carry one message, received more"
                     raise RequestRejectedError(Code.INTERNAL, text)
                 stream.request = message
-        elif stream.handler is not None:  # else the service needs no more of the request
+        elif stream.handler is not None:
+            # A streaming call has a handler until its service finishes it. Data that arrives after
+            # that is dropped.
             reader.feed(data)
             self._deliver_messages(stream)
         if not stream.closed:
@@ -500,7 +566,9 @@ class CallTable:
         message = stream.reader.pop_message()
         if message is not None and stream.handler is not None:
             stream.messages_received += 1
-            if stream.messages_received == 1:  # a server stream keeps its request until it ends
+            # Count the first message towards the memory budget, because a server-streaming call
+            # keeps its request until the stream closes.
+            if stream.messages_received == 1:
                 self.inbound.retain(stream.id, len(message))
             self.invoke_handler(stream, stream.handler.message, message)
 
@@ -534,7 +602,8 @@ class CallTable:
         del streams[stream]
         if stream.is_backpressured:
             return bool(streams)
-        # Not one message per step: scheduling it would cost more than a lease renewal does.
+        # Deliver messages for a whole time slice. Scheduling a step for each message would cost
+        # more than handling a cheap one, such as a lease renewal.
         time_slice = TimeSlice(monotonic)
         try:
             self._deliver_message(stream)
@@ -549,7 +618,8 @@ class CallTable:
             streams[stream] = None
         else:
             stream.delivery_postponed = False
-            # A response has scheduled it again. Another step would repeat an HTTP request.
+            # A handler that responds within this step can queue its own stream again. Remove the
+            # stream, or an HTTP handler would run a second time with an empty body.
             streams.pop(stream, None)
         if not stream.remote_closed:
             self.inbound.update_stream_window(stream)
@@ -567,7 +637,9 @@ class CallTable:
         stream.state = DISPATCHED
         stream.request_bytes = len(message)
         self.inbound.on_dispatched(stream)
-        if stream.reader.decompressed_bytes:  # only its compressed size can have been reserved
+        # A reservation covers at most the compressed size of a request, so count the decompressed
+        # message towards the memory budget separately.
+        if stream.reader.decompressed_bytes:
             self.inbound.retain(stream.id, len(message))
         stream.batch.append((self, stream.id, stream.head, message))
         self._dispatcher.wake()
@@ -668,7 +740,9 @@ class CallTable:
         if stream_id in self.backpressure.deferred_calls:
             del self.backpressure.deferred_calls[stream_id]
             self.inbound.forget(stream_id)
-            return  # the service deferred the call, so no work is in flight
+            # A deferred call is not running in its service and will now never be resumed, so no
+            # response will come that could remove an ABANDONED record.
+            return
         streams = self.streams
         self._calls[stream_id] = OpenCall(route, ABANDONED)
         streams.abandoned_call_count += 1
@@ -724,13 +798,19 @@ class CallTable:
                 self.stats.record_finished(call.route.head.path, Code.CANCELLED)
         remaining = {stream.id: stream for stream in streams.full_streams()}
         for stream in remaining.values():
-            stream.state = RESPONDING  # it may still expire before `close_batch` reaches it
-            self.outbound.discard(stream)  # the memory budget checks at once what this has freed
+            # The stream may expire before `close_batch` reaches it. In RESPONDING, closing it does
+            # not leave an ABANDONED record, which `close_batch` could not handle.
+            stream.state = RESPONDING
+            # Drop the queued responses now, not in `close_batch`: after aborting a connection, the
+            # memory budget checks at once how much that has freed.
+            self.outbound.discard(stream)
         self._calls.clear()
         self._calls.update(remaining)
         streams.abandoned_call_count = 0
         self.backpressure.clear()
-        self.last_route = None  # a write in the log keeps this table, and must not keep headers
+        # A proposed write refers to this table until it is applied, even after the connection has
+        # closed. Drop the last route, so that its request headers do not stay in memory that long.
+        self.last_route = None
         self.next_deadline = NO_DEADLINE
         # Close in batches: there may be thousands of streams, each with a handler to call.
         messages = self._dispatcher.message_scheduler
@@ -758,7 +838,8 @@ class CallTable:
         at the next deadline.
         """
         self.next_deadline = NO_DEADLINE
-        # A client may have given thousands of calls the same deadline.
+        # Fail the expired calls in batches, because a client may have given thousands of calls the
+        # same deadline, and failing them all at once would block the event loop.
         messages = self._dispatcher.message_scheduler
         expirer = _CallExpirer(self, now)
         if not messages.has_time() or expirer.run_step():
@@ -849,7 +930,8 @@ class CallTable:
         if self.is_over_share:
             return
         for stream in list(self.congested_streams):
-            if stream not in self.congested_streams:  # an earlier handler has closed it
+            # A handler that ran earlier in this loop may have closed this stream.
+            if stream not in self.congested_streams:
                 continue
             if stream.send_queue.size <= (0 if stream.must_drain else self.limits.stream_low_water):
                 del self.congested_streams[stream]

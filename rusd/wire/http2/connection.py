@@ -188,11 +188,14 @@ class Http2Connection:
         calls = self.calls
         streams = self._streams
         inbound = self._inbound_flow
-        # Frames that this slice may still parse.
+        # `budget` is the number of frames that may still be parsed before other connections get a
+        # turn. Expensive frames count as several.
         budget = 0 if calls.has_too_many_abandoned_calls else self._limits.frames_per_slice
         free_streams = streams.remaining_stream_capacity()
         has_new_calls = False
-        # If set, the fast paths are disabled and `_handle_frame` handles the next frame.
+        # While `slow_path` is true, the fast paths below are skipped and every frame goes to
+        # `_handle_frame`: before the client's SETTINGS, within a header block, and under
+        # backpressure.
         slow_path = (
             self._state != _OPEN
             or self._partial_header_block is not None
@@ -308,7 +311,9 @@ class Http2Connection:
             self._parse()
             if not self._parse_deferred:
                 self._resume_reading()
-        return False  # `_parse_frames` requeues the connection if needed
+        # Do not ask the scheduler for another step: `_parse_frames` has already queued the
+        # connection again if it has more frames to parse.
+        return False
 
     def _handle_frame(self, frame_type: int, flags: int, stream_id: int, payload: bytes) -> int:
         """Validates and handles an HTTP/2 frame of any type.
@@ -350,7 +355,7 @@ class Http2Connection:
             self.calls.reset(stream_id, error.code)
         return 0
 
-    # Frames that carry requests.
+    # --- frames that carry requests: HEADERS, CONTINUATION and DATA --------------------------
 
     def _handle_headers(self, flags: int, stream_id: int, payload: bytes) -> None:
         if stream_id & 1 == 0:
@@ -375,7 +380,8 @@ class Http2Connection:
             raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, "CONTINUATION without HEADERS")
         block.framing_bytes += FRAME_HEADER_BYTES
         block.data += payload
-        # A block that is slightly too long is decoded, so that only its request fails.
+        # A header block may exceed the limit by one frame. It is then still decoded, so that only
+        # its request is rejected. A longer block closes the whole connection.
         if block.framing_bytes + len(block.data) > self._limits.max_header_bytes + MAX_FRAME_BYTES:
             raise Http2ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, "header block too long")
         if flags & END_HEADERS:
@@ -461,7 +467,9 @@ class Http2Connection:
         size = end - start
         if (
             handler is None
-            or not stream.messages_received  # the first one counts towards the memory budget
+            # A stream's first message takes the general path, which counts it towards the memory
+            # budget.
+            or not stream.messages_received
             or stream.remote_closed
             or stream.reader.buffered_bytes
             or stream.is_plain_http
@@ -510,8 +518,10 @@ class Http2Connection:
         self.calls.transport = transport = cast(asyncio.Transport, transport)
         self.calls.remote = remote_address(transport)
         limits = self._limits
-        # Data stays in the send queues once a frame is unsent. The kernel's buffer keeps the link
-        # busy, so a larger buffer here would only hold copies of events for frozen clients.
+        # Pause writing as soon as the transport buffers more than one frame, so that further data
+        # stays in the streams' send queues, where watchers share one copy of an event. The kernel's
+        # buffer keeps the link busy, so a larger buffer here would only hold private copies of
+        # events for clients that have stopped reading.
         transport.set_write_buffer_limits(MAX_FRAME_BYTES, MAX_FRAME_BYTES // 4)
         local_settings = {
             Setting.MAX_CONCURRENT_STREAMS: limits.max_open_streams,
@@ -542,7 +552,9 @@ class Http2Connection:
         """
         outbound = self._outbound_flow
         calls = self.calls
-        # Streams are closed in batches, so their services may still send after the half-close.
+        # A closing connection's streams are closed in batches, so their services may still send
+        # after the transport was closed for writing. Discard those frames, because a write would
+        # raise.
         transport = None if self._half_closed else calls.transport
         outbound.flush(transport)
         if (
@@ -604,7 +616,9 @@ class Http2Connection:
         if self._state == _CLOSED:
             return
         if self.calls.congested_streams:
-            self.calls.notify_writable()  # memory may no longer be tight
+            # Streams that paused because memory was tight get no event when that ends, so check
+            # periodically whether they can resume.
+            self.calls.notify_writable()
         if self._state != _OPEN:
             if now - self._started_at > limits.idle_timeout:
                 self._close_with_goaway(ErrorCode.PROTOCOL_ERROR, "HTTP/2 handshake timed out")
@@ -683,7 +697,8 @@ class Http2Connection:
             extra = {"peer": self.calls.remote, "code": code.name, "reason": reason}
             self._log.info("closing connection", extra=extra)
         self._drop_pending_work()
-        # It must not exceed the ID in an earlier GOAWAY (RFC 9113 section 6.8).
+        # The last stream ID in this GOAWAY must not exceed the one in an earlier GOAWAY (RFC 9113
+        # section 6.8).
         last_id = min(self._streams.last_stream_id, self._streams.max_accepted_stream_id)
         self._outbound_flow.write(encode_goaway(last_id, code, reason.encode()), size=0)
         self._state = _CLOSED

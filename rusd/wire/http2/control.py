@@ -193,15 +193,17 @@ class ControlFrameHandler:
         if len(payload) < 8:
             raise Http2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "invalid GOAWAY length")
         self._streams.max_accepted_stream_id = self._streams.last_stream_id
-        self._outbound.write(size=0)  # the flush closes the connection if no call is open
+        # An empty write schedules a flush, which closes the connection if no call is open.
+        self._outbound.write(size=0)
 
     def drain(self) -> None:
         """Starts a graceful shutdown with GOAWAY (RFC 9113 section 6.8)."""
         if self._streams.draining:
             return
         self._streams.draining = True
-        # New calls may be in flight. The last stream ID is known only once the PING's ACK shows
-        # that the client has read the GOAWAY.
+        # The client may already have sent new calls, so this first GOAWAY accepts every stream ID.
+        # Once the PING's ACK shows that the client has read it, a second GOAWAY gives the real last
+        # ID.
         self._outbound.write(encode_goaway(MAX_STREAM_ID, ErrorCode.NO_ERROR), size=0)
         self._outbound.write(encode_frame(PING, 0, 0, _DRAIN_PING_PAYLOAD), size=8)
 

@@ -23,7 +23,8 @@ _MAX_TABLE_BYTES: Final = 4096
 """SETTINGS_HEADER_TABLE_SIZE, which the server leaves at its default."""
 _MAX_INTEGER_SHIFT: Final = 28
 
-# The Huffman decoder's transitions, indexed by 16 * state + the next four bits.
+# The Huffman decoder is a state machine that reads four bits at a time. These tables give each
+# transition's next state, flags and output byte, indexed by 16 * state + the four bits.
 _HUFFMAN_STATES: Final = bytes([state for state, _, _ in HUFFMAN_TABLE])
 _HUFFMAN_FLAGS: Final = bytes([flags for _, flags, _ in HUFFMAN_TABLE])
 _HUFFMAN_SYMBOLS: Final = bytes([symbol for _, _, symbol in HUFFMAN_TABLE])
@@ -83,17 +84,21 @@ class HeaderDecoder:
         self.list_bytes = 0
         while position < len(block):
             first = block[position]
-            if first & 0x80:  # an indexed field
+            # The high bits of the first byte select the representation. 1xxxxxxx is a field from
+            # the static or dynamic table (RFC 7541 section 6.1).
+            if first & 0x80:
                 index, position = _read_integer(block, position, 0x7F)
                 field = self._field_at(index)
-            elif first & 0x60 == 0x20:  # a table size update
+            elif first & 0x60 == 0x20:  # 001xxxxx resizes the dynamic table (section 6.3)
                 size, position = _read_integer(block, position, 0x1F)
                 if fields or size > _MAX_TABLE_BYTES:
                     raise _invalid("table size update is misplaced or too large")
                 self._max_table_bytes = size
                 self._on_table_change()
                 continue
-            else:  # a literal, which 0x40 adds to the table
+            else:
+                # A field with a literal value (section 6.2). If bit 0x40 is set, the field is also
+                # added to the dynamic table.
                 index, position = _read_integer(block, position, 0x3F if first & 0x40 else 0x0F)
                 if index:
                     name = self._field_at(index).name
@@ -121,7 +126,9 @@ class HeaderDecoder:
         return self._table[len(self._table) - age]
 
     def _on_table_change(self) -> None:
-        """Evicts the oldest entries (section 4.4). An index may now mean another field."""
+        """Evicts the dynamic table's oldest entries until it fits (section 4.4), and clears the
+        route cache, because an index in a cached block may now mean another field.
+        """
         while self._table_bytes > self._max_table_bytes:
             self._table_bytes -= self._table.pop(0).size_bytes
         self._has_changed_table = True

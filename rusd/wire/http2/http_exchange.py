@@ -18,7 +18,9 @@ def plain_http_method(handler: HttpHandler) -> StreamMethod:
     """
 
     def opened(stream: ServerStream) -> StreamHandler:
-        return Http2Exchange(cast(Stream, stream), handler)  # only HTTP/2 streams use this method
+        # The cast is safe, because only the HTTP/2 router opens this method, always with a
+        # `Stream`.
+        return Http2Exchange(cast(Stream, stream), handler)
 
     return StreamMethod("", opened, is_plain_http=True)
 
@@ -38,7 +40,7 @@ class Http2Exchange:
         self.remote = stream.connection.remote
         self._is_head_request = stream.head.metadata[b":method"] == b"HEAD"
 
-    # Called by the connection.
+    # --- `StreamHandler`, called by the HTTP/2 connection ------------------------------------
 
     def message(self, data: bytes) -> None:
         """Passes the request to the HTTP handler. `data` is its complete body."""
@@ -57,7 +59,7 @@ class Http2Exchange:
         if self.listener is not None:
             self.listener.writable()
 
-    # Called by the HTTP handler.
+    # --- `HttpExchange`, called by the HTTP handler ------------------------------------------
 
     @property
     def is_finished(self) -> bool:
@@ -69,7 +71,8 @@ class Http2Exchange:
 
     def respond(self, response: HttpResponse) -> None:
         fields = [*response.headers]
-        if response.status != 304:  # in a 304 it would describe the omitted body
+        # In a 304 (Not Modified), content-length would have to be the size of the omitted body.
+        if response.status != 304:
             fields.append(("content-length", str(len(response.body))))
         if response.content_type:
             fields.append(("content-type", response.content_type))

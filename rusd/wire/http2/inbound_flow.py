@@ -29,8 +29,8 @@ if TYPE_CHECKING:
     from rusd.wire.limits import ServerLimits
 
 _REQUEST_COPIES: Final = 5
-"""How often a large write is in memory: received, parsed, in its entry, in the WAL's buffer and in
-the backend's batch.
+"""How many copies of a large write are in memory at once: as received, parsed, in its Raft entry,
+in the WAL's buffer and in the backend's batch.
 """
 _RETAINED_COPIES: Final = 2
 """A service may keep a request both serialized and parsed."""
@@ -65,7 +65,9 @@ class InboundFlow:
         """The memory of the requests that services hold without a reservation."""
         self._retained: dict[int, int] = {}
         self.reservations: dict[int, Reservation] = {}
-        """By stream ID, the memory of each large message until it is handled. It may be waiting."""
+        """The reservation of each large request message, by stream ID, until the message is
+        handled. A reservation may still be waiting for its memory.
+        """
         self._large_message_budget: LargeMessageBudget[Stream] = LargeMessageBudget(
             max(limits.large_message_budget, limits.max_message_bytes + MESSAGE_PREFIX_BYTES)
         )
@@ -106,8 +108,9 @@ class InboundFlow:
         reader = stream.reader
         missing = reader.missing_bytes
         if not missing:
-            # Undelivered messages keep their share of the window. A plain HTTP body does not,
-            # because it is a single message that may exceed the window.
+            # Messages that the handler has not taken yet reduce the window, so that the client
+            # cannot send faster than they are handled. A plain HTTP body does not reduce it,
+            # because the body is a single message that may exceed the window.
             free = DEFAULT_WINDOW_BYTES - (0 if stream.is_plain_http else reader.buffered_bytes)
             if free > 0 and stream.request is None:
                 self._release_budget(stream)

@@ -42,7 +42,7 @@ def decompress(encoding: bytes, data: bytes, limit: int) -> bytes:
     out = bytearray()
     rest = data
     for _ in range(_MAX_GZIP_MEMBERS):
-        # wbits 31: gzip header and checksum.
+        # `wbits=31` makes zlib expect the gzip format, with its header and checksum.
         member = zlib.decompressobj(wbits=31)
         try:
             out += member.decompress(rest, limit + 1 - len(out))

@@ -178,7 +178,9 @@ class OutboundFlow:
             and transport is not None
             and flushed_bytes < self._max_flush_bytes
         ):
-            self.needs_flush = True  # so that the new frames do not request another flush
+            # The frames that `send_blocked_streams` buffers are written right below. With
+            # `needs_flush` already set, they do not schedule a second, needless flush.
+            self.needs_flush = True
             self.send_blocked_streams()
             flushed_bytes += self._write_chunks(transport)
 
@@ -267,7 +269,9 @@ class OutboundFlow:
     def discard(self, stream: Stream) -> None:
         """Drops a stream's queued data."""
         if stream.send_queue.size:
-            self.write(size=0)  # the flush resumes the calls and streams that have waited for it
+            # An empty write schedules a flush, which resumes the calls and streams that were held
+            # back by the data that is dropped here.
+            self.write(size=0)
         self.queued_bytes -= stream.send_queue.size
         self.pinned_bytes -= stream.send_queue.pinned_bytes
         self.shared_bytes -= stream.send_queue.shared_bytes

@@ -39,7 +39,8 @@ def encode_trailers(status: Status | None) -> bytes:
         return OK_TRAILERS
     block = encode_header_field(b"grpc-status", b"%d" % status.code)
     if status.message:
-        # A longer text could exceed a frame, or the header list that clients accept.
+        # Truncate the error message. A longer one could exceed the one frame that trailers are sent
+        # in, or the size of the header list that clients accept.
         text = status.message.encode("utf-8", "replace")[:2048].decode("utf-8", "ignore")
         block += encode_header_field(b"grpc-message", percent_encode(text))
     return block

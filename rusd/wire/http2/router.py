@@ -23,7 +23,8 @@ _FIELD_OVERHEAD_BYTES: Final = 32
 """Per-field overhead in the size of a header list and of HPACK's table (RFC 7541 section 4.1)."""
 
 _is_valid_name: Final = re.compile(rb"[!#$%&'*+\-.^_`|~0-9a-z]+").fullmatch
-# Section 8.2.1: no NUL, CR, LF anywhere; no space or tab at either end.
+# A header value must not contain NUL, CR or LF, and must not start or end with a space or tab (RFC
+# 9113 section 8.2.1).
 _is_valid_value: Final = re.compile(rb"(?:[^\0\r\n\t ](?:[^\0\r\n]*[^\0\r\n\t ])?)?").fullmatch
 
 _CONNECTION_SPECIFIC_HEADERS: Final = frozenset(
@@ -48,7 +49,7 @@ class HeaderField:
             and _is_valid_value(value) is not None
             and name not in _CONNECTION_SPECIFIC_HEADERS
         )
-        """Whether section 8.2 allows it in a request."""
+        """Whether RFC 9113 section 8.2 allows this field in a request."""
 
 
 class RouteResult:
@@ -120,7 +121,8 @@ class Router:
         if self._plain_http_method is not None and not (
             pseudo[b":method"] == b"POST" and _is_grpc(metadata.get(b"content-type", b""))
         ):
-            # Its handler enforces grpc-timeout, as over HTTP/1.1: HTTP clients ignore trailers.
+            # A plain HTTP request gets no deadline here. Its handler enforces grpc-timeout, as over
+            # HTTP/1.1, because HTTP clients would ignore a DEADLINE_EXCEEDED in gRPC trailers.
             head = RequestHeaders(pseudo[b":path"], pseudo | metadata, None, content_length=length)
             return RouteResult(head, method=self._plain_http_method)
         timeout = metadata.pop(b"grpc-timeout", None)
@@ -152,7 +154,10 @@ class Router:
         batch = self._batches.get(path)
         method = self._stream_methods.get(path)
         if batch is None and method is None:
-            head = RequestHeaders(ANY_PATH.encode(), {}, timeout_s)  # calls are counted by path
+            # An unknown path goes to the catch-all method, if there is one. The path is replaced,
+            # because calls are counted by path, and a client could otherwise create any number of
+            # counters.
+            head = RequestHeaders(ANY_PATH.encode(), {}, timeout_s)
             method = self._stream_methods.get(head.path)
         if batch is None and method is None:
             return RouteResult(head, rejection=self._unknown_method_response(path))

@@ -27,11 +27,14 @@ if TYPE_CHECKING:
     from rusd.wire.service import RequestHeaders, StreamHandler, UnaryCall
 
 _pack_message_prefix: Final = Struct(">BI").pack
-_pack_data_header: Final = Struct(">HBBBIBI").pack  # frame header and message prefix
+# Packs a DATA frame's 9-byte header together with gRPC's 5-byte message prefix.
+_pack_data_header: Final = Struct(">HBBBIBI").pack
 
 NO_DEADLINE: Final = float("inf")
 _MIN_RESET_STREAM_IDS: Final = 16384
-"""A client may open many streams before it learns the limit, which are all refused."""
+"""The least number of reset stream IDs that a connection remembers. A client may open many streams
+before it learns the server's limit, and all those above the limit are reset.
+"""
 
 # Call states. These are plain integers, which compiled code compares without a lookup.
 HEADERS_RECEIVED: Final = 0
@@ -72,7 +75,9 @@ class OpenCall:
 
 
 class StreamResponseSlot:
-    """Implements `ResponseSlot`. It may outlive its stream, and so does not refer to it."""
+    """Implements `ResponseSlot` for an HTTP/2 stream. The slot may outlive the stream, so it has
+    only the stream's ID. A reference would keep the stream and its headers in memory.
+    """
 
     def __init__(self, calls: CallTable, stream_id: int) -> None:
         self._calls = calls
@@ -138,7 +143,9 @@ class Stream(OpenCall):
         """The stream's send window, in bytes. It can be negative after the client lowers
         SETTINGS_INITIAL_WINDOW_SIZE.
         """
-        # A unary response is built for one call, so only streaming calls can share their data.
+        # Only a streaming call's queue tracks shared chunks, such as a watch event that many
+        # streams refer to and that counts once. A unary response is built for one call, and is
+        # never shared.
         self.send_queue = SendQueue(calls.memory.shared_chunks if route.batch is None else None)
         self.final_status: bytes | None = None
         """The HPACK-encoded gRPC trailers to send once the call has finished, or None until then. A
@@ -284,8 +291,9 @@ class Stream(OpenCall):
 
     @property
     def must_drain(self) -> bool:
-        """Whether any queued byte congests the stream. A queue only saves time, so it must neither
-        take scarce memory nor keep the client's requests waiting.
+        """Whether the stream counts as congested until its send queue is empty. Queueing responses
+        only saves time, so it must neither take scarce memory nor keep the client's requests
+        waiting.
         """
         return self.delivery_postponed or self.connection.memory.is_tight
 
@@ -322,7 +330,8 @@ class StreamTable:
 
     def __init__(self, limits: ServerLimits) -> None:
         self._max_open_streams = limits.max_open_streams
-        # Every stream that could have been open may still have frames in flight.
+        # The client may still send frames on a stream that was reset, and those must be ignored. So
+        # remember at least as many reset streams as can be open at once.
         self._max_reset_stream_ids = max(limits.max_open_streams, _MIN_RESET_STREAM_IDS)
         self.last_stream_id = 0
         """The highest stream ID that the client has opened."""
