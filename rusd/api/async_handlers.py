@@ -27,8 +27,8 @@ _NO_MESSAGE: Final = Status(
 )
 
 SendResponse = Callable[[Message], None]
-"""Hands a response to the connection, which counts its memory. It never waits: back-pressure acts
-on the `LocalClient`, before a response is built.
+"""Passes a response to the client's connection, which counts its memory. It never waits, because
+backpressure is applied earlier, to the `LocalClient` calls that the response is built from.
 """
 AsyncHandler = Callable[[LocalClient, M, SendResponse], Coroutine[Any, Any, None]]
 
@@ -67,7 +67,8 @@ class HandlerTasks:
             self._open_calls.add(task)
             return task
 
-        # Its writes are KV and Lease calls, which are audited with the client's user and address.
+        # Only denials of this RPC are audited. Its writes are KV and Lease calls, which are audited
+        # themselves, with the client's user and address.
         return Rpc(path, Streaming(open_call), Access.DELEGATED, Audit.DENIALS, route)
 
     def stop(self) -> None:
@@ -107,7 +108,9 @@ class _CallTask:
             self._task.add_done_callback(self._forget_task)
 
     def _forget_task(self, _task: object) -> None:
-        """Breaks the cycle with a task that was cancelled before it could start."""
+        """Drops the finished task, to break a reference cycle. `_run` does that too, but never runs
+        if the task is cancelled before it starts.
+        """
         self._task = None
 
     def half_closed(self) -> None:
@@ -131,10 +134,12 @@ class _CallTask:
             await self._handler(self._client, request, self._send)
             status = None
         except LocalCallError as error:
-            # As in etcd, errors of the local client lose their gRPC code.
+            # As in etcd, a failed in-process KV, Lease or Watch call reaches the client with its
+            # message, but with the gRPC code UNKNOWN.
             status = Status(Code.UNKNOWN, str(error))
         except asyncio.CancelledError:
-            # The task would keep the traceback, in which Python 3.14's `asyncio.wait` has the task.
+            # The cancellation is not re-raised. The task would keep its traceback, in which a frame
+            # of Python 3.14's `asyncio.wait` refers to the task: a reference cycle.
             status = errors.CANCELED
         finally:
             self._task = None

@@ -1,4 +1,6 @@
-"""Turns the handler of one unary call into that of a batch, in which each call fails alone."""
+"""Builds a handler for a batch of unary calls from the handler for one call, so that an error fails
+only the call that caused it.
+"""
 
 from collections.abc import Callable
 from functools import partial

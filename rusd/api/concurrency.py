@@ -30,7 +30,7 @@ class LockWaiter(NamedTuple):
     already existed.
     """
     has_other_value: bool
-    """Whether its lease already had a key in the queue, and that key's value differs."""
+    """Whether the waiter's lease already had a key in the queue, with a different value."""
     is_first: bool
     """Whether the waiter's key was the oldest in the queue when it was written. If so, the waiter
     already owns the lock.
@@ -89,7 +89,9 @@ async def enqueue_waiter(client: LocalClient, name: bytes, lease: int, value: by
     owner = response.responses[1].response_range.kvs
     first = owner[0].create_revision == revision
     has_other_value = existing_kv is not None and existing_kv.value != value
-    header = copy(response.header)  # the original would keep the whole response in memory
+    # Copy the header, because a protobuf submessage keeps its whole parent in memory, and the
+    # waiter may be kept for a long time.
+    header = copy(response.header)
     return LockWaiter(prefix, key, lease, revision, header, has_other_value, first)
 
 
@@ -119,7 +121,9 @@ async def wait_until_first(client: LocalClient, waiter: LockWaiter) -> rpc.Respo
         await leave_queue(client, waiter)
         raise
     except asyncio.CancelledError:
-        leave_queue(client, waiter)  # not awaited, or this task would keep the client's request
+        # Start the cleanup without awaiting it. Otherwise this cancelled task would keep the
+        # client's request in memory, where no connection counts it any more.
+        leave_queue(client, waiter)
         raise
 
 
@@ -127,7 +131,7 @@ def leave_queue(client: LocalClient, waiter: LockWaiter) -> Awaitable[object]:
     """Tries to delete the key of a waiter whose call has failed, unless it owns the lock by then.
 
     This member may have stalled, and the client's retry with the same lease may have got the lock
-    through that key. etcd deletes it all the same, which gives the lock a second holder.
+    through that key. etcd deletes the key all the same, which gives the lock a second holder.
     """
     is_first = rpc.Compare(
         key=waiter.prefix,

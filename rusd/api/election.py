@@ -57,8 +57,8 @@ class ElectionService:
                 await leave_queue(client, waiter)
                 raise
         if await wait_until_first(client, waiter) is None:
-            # etcd's concurrency package omits this check, and reports a leader whose lease has
-            # expired.
+            # The candidate's own key was deleted while it waited, for example because its lease
+            # expired. etcd's concurrency package omits this check, and reports it as the leader.
             raise LocalCallError(_NOT_LEADER_MESSAGE)
         send(pb.CampaignResponse(header=waiter.header, leader=leader))
 
@@ -108,7 +108,8 @@ async def _observe_one_leader(client: LocalClient, prefix: bytes, send: SendResp
 
     def on_event(header: rpc.ResponseHeader, event: Event) -> bool:
         nonlocal key
-        key = key or event.kv.key  # the first key in an empty queue leads
+        # If the election had no leader, the first key that is written becomes the leader.
+        key = key or event.kv.key
         if event.kv.key != key:
             return False
         if event.type == Event.PUT:

@@ -111,7 +111,7 @@ NO_INFLIGHT_DOWNGRADE: Final = Status(
 )
 CANCELED: Final = Status(Code.CANCELLED, "etcdserver: request canceled")
 
-# etcd has these messages, but no gRPC code for them.
+# etcd has the next three messages too, but assigns them no gRPC code, so they are UNKNOWN.
 NO_PASSWORD_USER: Final = Status(
     Code.UNKNOWN, "auth: authentication failed, password was given for no password user"
 )
@@ -148,7 +148,9 @@ TOO_MANY_WATCHERS: Final = Status(
     " some, watch a prefix, or give the member more memory",
     Limit.WATCHER_MEMORY,
 )
-"""Ends a whole stream, which clients resume. They would take a canceled watcher as final."""
+"""The error when watchers exceed their memory. It ends a whole stream, because clients resume a
+failed stream but treat a canceled watcher as final.
+"""
 TOO_MANY_RENEWALS: Final = Status(
     Code.UNAVAILABLE, "rusd: too many renewals wait for the leader; try again", Limit.MEMORY
 )
@@ -243,7 +245,8 @@ _STATUS_BY_EXCEPTION: Final[dict[type[Exception], Status]] = {
     node.BadPeerUrlsError: Status(
         Code.INVALID_ARGUMENT, "etcdserver: given member URLs are invalid"
     ),
-    # etcd 3.5 sends the code Unknown by mistake; its own error table has this code.
+    # For the next error, etcd 3.5 sends the code Unknown by mistake. Its own error table has
+    # FailedPrecondition, which is used here.
     node.NotEnoughStartedError: Status(
         Code.FAILED_PRECONDITION,
         "etcdserver: re-configuration failed due to not enough started members",

@@ -80,7 +80,8 @@ class _HealthWatchStream:
             self._stream.finish(errors.MALFORMED_REQUEST)
             return
         self._is_known_service = not service
-        # An unknown service may become known, so the stream stays open.
+        # For an unknown service name, gRPC's health protocol sends SERVICE_UNKNOWN and keeps the
+        # stream open, because the service might become known later.
         status = (
             self._health.status if self._is_known_service else HealthCheckResponse.SERVICE_UNKNOWN
         )

@@ -221,7 +221,8 @@ class AdmissionInterceptor:
             partial(self._admit_stream, method, _TokenCatchUp.ABANDONED, stream),
         )
         self._catching_up_streams.add(pending)
-        # Weakly, because the stream may end long before the barrier does.
+        # The callback refers to the pending stream weakly. The stream may close long before the
+        # read barrier completes, and must not stay in memory until then.
         self._reads.wait(ReadScope.CLUSTER, partial(self._on_caught_up, ref(pending)))
         return pending
 
@@ -237,7 +238,9 @@ class AdmissionInterceptor:
         self._pending_streams.add(pending)
 
     def _hold(self, admit: Callable[[], None], reject: Callable[[], None]) -> None:
-        """Holds a call that the role does not allow yet. Go's client would not retry a write."""
+        """Holds a call that the cluster's role does not allow yet, until the role changes or
+        `HOLD_TIMEOUT_S` has passed. Go's client would not retry a write that is rejected at once.
+        """
         self._held.append((admit, reject))
         if self._hold_timer is None:
             self._hold_timer = self._loop.call_later(
@@ -392,7 +395,9 @@ class _PendingStream:
             self._handler.half_closed()
 
     def closed(self) -> None:
-        self._waiting = None  # its queue keeps this object, but no longer the stream
+        # A queue of waiting streams may still refer to this object. Drop the stream and its
+        # messages, so that they do not stay in memory with it.
+        self._waiting = None
         self._messages.clear()
         if self._handler is not None:
             self._handler.closed()
@@ -476,4 +481,5 @@ def _is_allowed_on_learner(path: str, message: bytes) -> bool:
     try:
         return RangeRequest.FromString(message).serializable
     except DecodeError:
-        return True  # it fails immediately with the parse error
+        # Admit a malformed Range, so that the KV service fails it with the parse error.
+        return True

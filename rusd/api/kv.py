@@ -112,7 +112,8 @@ class KVService:
             Rpc(_SERVICE + "Compact", compact, Access.PER_REQUEST, Audit.ALL, "kv/compaction"),
         ]
 
-    # Reads. Each sees the keyspace as of its first step, and yields about every millisecond.
+    # The next methods serve reads. Each read sees the keyspace as of its first step, and yields to
+    # the event loop about every millisecond.
 
     def range(self, calls: list[UnaryCall]) -> None:
         """Serves Range calls."""
@@ -131,11 +132,14 @@ class KVService:
         header = self._pipeline.header()
         return read_only_txn(self._keyspace, call.request, header, call.reservation.take)
 
-    # Writes. The state machine checks their permissions, and `EntryApplier` responds.
+    # The next methods validate and propose writes. The state machine checks a write's permissions
+    # when it applies the write, and `EntryApplier` then responds to the client.
 
     def put(self, calls: list[UnaryCall]) -> None:
         """Validates and proposes Put calls."""
-        for call in calls:  # not `handle_each`, whose indirect call mypyc cannot optimize
+        # This loop repeats `handle_each` for speed: mypyc cannot optimize that function's indirect
+        # call of the handler.
+        for call in calls:
             try:
                 self._put(call)
             except Exception as bug:
@@ -170,7 +174,9 @@ class KVService:
 
     def txn(self, calls: list[UnaryCall]) -> None:
         """Validates Txn calls, serves the read-only ones locally, and proposes the others."""
-        for call in calls:  # as in `put`
+        # This loop repeats `handle_each` for speed: mypyc cannot optimize that function's indirect
+        # call of the handler.
+        for call in calls:
             try:
                 self._txn(call)
             except Exception as bug:
@@ -197,7 +203,9 @@ class KVService:
     def _general_txn(self, call: UnaryCall) -> None:
         client, tag, _, message = call
         if len(message) > SMALL_TXN_BYTES and has_too_many_fields(message, self._max_txn_ops):
-            client.fail(tag, errors.TXN_TOO_COMPLEX)  # even parsing it would take too long
+            # Reject the transaction unparsed, because parsing so many fields would block the event
+            # loop for too long.
+            client.fail(tag, errors.TXN_TOO_COMPLEX)
             return
         try:
             plan = _parse_txn(message)

@@ -48,11 +48,13 @@ _SERVICE: Final = "/etcdserverpb.Lease/"
 _PENDING_RENEWAL_BYTES: Final = 500
 """The approximate memory of a renewal that waits for the leader or for the log."""
 _RENEWALS_PER_RESERVATION: Final = 256
-"""Pending renewals are reserved in such blocks, the first of which is free."""
+"""Memory for a stream's pending renewals is reserved in blocks of this many. The first block needs
+no reservation.
+"""
 _RENEWAL_BLOCK_BYTES: Final = _RENEWALS_PER_RESERVATION * _PENDING_RENEWAL_BYTES
 
 _KEY_LIST_COPIES: Final = 4
-"""How often a lease's keys are in memory while their response is serialized."""
+"""How many copies of a lease's keys are in memory while a LeaseTimeToLive response is built."""
 _LISTED_LEASE_BYTES: Final = 48
 """A lease's memory in LeaseLeases: its place in the list of IDs, and three encoded copies."""
 
@@ -107,7 +109,8 @@ class LeaseService:
 
     def rpcs(self) -> list[Rpc]:
         """Returns the service's RPCs."""
-        # They name no scope, because `PrimaryLeases` waits on the barrier where the leases are.
+        # These two reads set no `scope`, so the pipeline skips the read barrier. `PrimaryLeases`
+        # waits for the barrier itself, in whichever cluster is the primary and so owns the leases.
         ttl_read: Read[LeaseTimeToLiveRequest] = Read(
             parse=LeaseTimeToLiveRequest.FromString,
             execute=self._time_to_live,
@@ -196,8 +199,10 @@ class LeaseService:
         return response
 
     def try_reserve_renewals(self) -> bool:
-        """Reserves a block of pending renewals. They can always have a sixteenth of the budget, or
-        stalled clients would cost the others their leases.
+        """Reserves memory for a block of pending renewals, and returns whether that succeeded.
+
+        Renewals can always have a sixteenth of the memory budget, even if it is full. Otherwise
+        stalled clients that fill the budget would make other clients' leases expire.
         """
         size = self._renewal_memory.size_bytes + _RENEWAL_BLOCK_BYTES
         if size > self.memory.capacity_bytes // 16:
@@ -266,7 +271,7 @@ class KeepAliveStream:
         self._streams = service.streams
         self.remote = stream.connection.remote
         self.identity: AuthIdentity | None = None
-        """None, because the checkpoints that it proposes need no permission."""
+        """Always None, because the lease checkpoints that renewals propose need no permission."""
         self.identify: Identify | None = None
         self._expirer = service.expirer
         self._reads = service.reads
@@ -284,7 +289,7 @@ class KeepAliveStream:
         self._streams.discard(self)
         self._stream.finish(status)
 
-    # From the client.
+    # --- `StreamHandler`, called by the client's connection ----------------------------------
 
     def message(self, data: bytes) -> None:
         try:
@@ -304,7 +309,7 @@ class KeepAliveStream:
     def writable(self) -> None:
         """Does nothing: the transport delivers no request while responses are unread."""
 
-    # From the auth store.
+    # --- called after a change to the auth store ---------------------------------------------
 
     def recheck_permissions(self) -> None:
         """Ends the stream unless its caller is a valid user. Auth may have been enabled since it
@@ -319,7 +324,8 @@ class KeepAliveStream:
         except AuthError:
             self.finish(errors.LOGIN_EXPIRED)
 
-    # From the expirer, once a checkpoint that restores a lease's full TTL is applied.
+    # The next three methods implement `Responder` for the lease checkpoint that a renewal may need
+    # to restore the lease's full TTL. The tag is the lease ID.
 
     def is_awaiting(self, _tag: int, /) -> bool:
         return not self._stream.closed

@@ -97,7 +97,8 @@ class LocalClient:
     def detached_txn(self, request: rpc.TxnRequest) -> Awaitable[object]:
         """Tries a transaction, whether or not the result is awaited. It raises nothing.
 
-        That may outlive the client's call, whose headers no connection counts any more by then.
+        The transaction may outlive the client's call. It therefore keeps only the credentials, not
+        all of the call's headers, which no connection would count towards the memory budget.
         """
         credentials = self._authenticator.credentials_of(self._stream.head)
         origin = InProcessPeer(self._origin.common_name, self._origin.remote)
@@ -164,7 +165,7 @@ class _WatchObserver:
         self._outer = outer
         self._on_event = on_event
         self.outcome: asyncio.Future[str | None] = asyncio.get_running_loop().create_future()
-        """Is set when the watch should end: to an error message, or to None."""
+        """Completes when the watch should end, with an error message or with None for success."""
 
     @property
     def congested(self) -> bool:

@@ -182,7 +182,8 @@ class MaintenanceService:
         elif (alarms := self.encode_alarms(request.alarm)) or not self._probe.failure:
             client.reply(tag, self._pipeline.header() + alarms)
         else:
-            # `etcdctl endpoint health` takes an empty list as proof that a proposal commits.
+            # Requests to this member time out, so fail instead of returning an empty alarm list.
+            # `etcdctl endpoint health` takes an empty list as proof that a proposal can commit.
             client.fail(tag, errors.TIMEOUT)
 
     def _downgrade(self, call: UnaryCall, request: rpc.DowngradeRequest) -> None:
@@ -234,14 +235,14 @@ class MaintenanceService:
         except LeaderTransferError as error:
             caller.fail(tag, errors.status_of(error))
         else:
-            # etcd sends no header here.
+            # As in etcd, a MoveLeader response has no response header.
             caller.reply(tag, rpc.MoveLeaderResponse().SerializeToString())
 
 
 def _on_defragment_done(caller: Responder, tag: int, future: "asyncio.Future[None]") -> None:
     error = future.exception()
     if error is None:
-        # etcd sends no header here.
+        # As in etcd, a Defragment response has no response header.
         caller.reply(tag, rpc.DefragmentResponse().SerializeToString())
     else:
         caller.fail(tag, Status(Code.UNKNOWN, str(error)))

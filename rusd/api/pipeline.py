@@ -1,13 +1,32 @@
 """The general path of a request: every wait between its service and its response, in order.
 
-`Pipeline._serve_read` and `Pipeline._serve_write` are that path. They are generators
-(`runtime/steps.py`), and a call that need not wait runs through them without pausing. Decision 0022
-gives the reasons.
+A request may have to wait for ReadIndex, for its client to read, for event loop time, for the disk
+and for memory. During any of these waits, the client may cancel the call or the user may lose a
+permission. If each RPC handled that itself, they would disagree, so all share one path (decision
+0022). Only point gets and writes of a known cost take shortcuts (`api/kv.py`).
+
+`Pipeline._serve_read` and `Pipeline._serve_write` are that path, with numbered steps. They are
+generators (`runtime/steps.py`) that yield where they wait, so a call that need not wait runs
+through them at once, without an asyncio task. An RPC describes its read with a `Read`, and each
+call's state is a `Call`. Cancelling a call unwinds its generator from whichever wait it is in.
 
 Before a call gets here, `wire/` has parsed and dispatched it within its connection's share of the
 event loop's time, and `api/interceptors.py` has admitted it. Afterwards, its response counts
 towards the memory budget until the client has read it. A client that stalls while others lack
 memory is disconnected.
+
+For example, a client sends a linearizable Range of many keys to a follower. Its response needs
+100 MiB of a 256 MiB memory budget, of which other clients use 150 MiB:
+
+1. The call waits for the read barrier: ReadIndex, and this member applying the log up to there.
+2. If auth is enabled, the user's permission for the range is checked.
+3. If the connection is already building 8 large responses, the call waits for one of them.
+4. If this event loop iteration's 4 ms are used up, the call waits for its turn.
+5. The read starts at revision 500, and estimates its size from its first 16 KiB. Reservations may
+   fill only 208 MiB of the budget, so the read drops what it has built and waits. Once the usage is
+   down to 108 MiB, it gets its 100 MiB. The permission is checked again, and the read starts over
+   at the current revision, say 520. That is still linearizable, because the client has seen nothing
+   of the first attempt. The read yields about every millisecond until the response is complete.
 """
 
 import asyncio
@@ -66,13 +85,13 @@ Response: TypeAlias = bytes | Message
 """A serialized response, or a message that lacks only the header of the current revision."""
 
 MAX_RUNNING_SCANS: Final = 4
-"""The capacity of `Read.scan_slots`."""
+"""How many scans of one RPC, such as HashKV, may run at once (see `Read.scan_slots`)."""
 _MAX_STREAM_PAUSE_S: Final = 5.0
-"""A stream whose client reads nothing for this long lets go of its memory and its iterators, which
-keep deleted database files on disk.
+"""A streaming read whose client reads nothing for this long releases its memory and its RocksDB
+iterators, which keep deleted database files on disk. It resumes when the client reads.
 """
 _WRITE_RESPONSE_COPIES: Final = 3
-"""How often a write's response is in memory while it is built."""
+"""How many copies of a write's response are in memory while the response is built."""
 
 
 class RejectedError(Exception):
@@ -99,15 +118,18 @@ class Call(Generic[R]):
     ) -> None:
         self.client, self.tag, self.head, self.message = call
         self.reservation = reservation
-        """Its memory. Call `take` before a large allocation."""
+        """The call's part of the memory budget. Call `take` on it before a large allocation."""
         self.flow = reservation.flow
         self.started_at = now
         self.identity = self.client.identity
         """The user, as of the last permission check."""
         self.authorize: Callable[[AuthIdentity | None, R], None] | None = None
         self.authorized_revision: int | None = None
+        """The auth revision of the last successful permission check, or None before the first."""
         self.progress: Any = None
-        """What a stream has sent. It is set by `Read.execute`, which must continue from there."""
+        """The position of a streaming read, or None until it has sent something. `Read.execute`
+        sets it, and must continue from there if it is started again.
+        """
         self._request: R | None = request
         self._parse = parse
 
@@ -118,7 +140,10 @@ class Call(Generic[R]):
         return self._request
 
     def drop_request(self) -> None:
-        """Frees the parsed request before a long wait, because only `message` is accounted for."""
+        """Frees the parsed request before a long wait, because the memory budget counts a waiting
+        call by the size of its serialized `message`. `request` parses the message again when
+        needed.
+        """
         self._request = None
 
     def wait_for_stream(self) -> Steps[None]:
@@ -134,22 +159,30 @@ class Call(Generic[R]):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Read(Generic[R]):
-    """What an RPC supplies to have its reads served."""
+    """Describes a read-only RPC to the pipeline: how to parse, check and execute its requests."""
 
     parse: Callable[[bytes], R]
     validate: Callable[[R], Status | None] = lambda _: None
     scope: Callable[[Call[R]], ReadScope | None] = lambda _: None
-    """Whose writes the call must see. None serves this member's state as it is."""
+    """Returns which acknowledged writes the call must see, for the read barrier. None skips the
+    barrier, and serves this member's state as it is.
+    """
     authorize: Callable[[AuthIdentity | None, R], None] = lambda _identity, _request: None
     """Raises `AuthError` if the request needs more than its RPC's `Access`, such as permission for
     its keys, and the user lacks that. It is called only while auth is enabled.
     """
     execute: Callable[[Call[R]], Steps[Response] | Response]
-    """Computes the response. It starts again after lacking memory, and after its client stalled."""
+    """Computes the response. It is called again, from the start, after the call has waited for
+    memory, and after a stream's client has stalled.
+    """
     is_small: Callable[[R], bool] = lambda _: False
-    """Whether the response may overtake the connection's large ones."""
+    """Returns whether the response is known to be small, so that the call need not wait behind the
+    large responses of its connection.
+    """
     scan_slots: FairSemaphore | None = None
-    """Bounds scans that can take minutes, for which others would wait if they reserved memory."""
+    """Limits how many of the RPC's calls run at once. It is for scans that can take minutes: if
+    those reserved memory instead, other calls could wait that long for it.
+    """
 
 
 class Pipeline:
@@ -182,31 +215,34 @@ class Pipeline:
         """The calls that have paused and are not finished."""
         self._tasks = BackgroundTasks()
 
-    # The path.
+    # --- the path of a read and of a write ---------------------------------------------------
 
     def _serve_read(self, call: Call[R], read: Read[R]) -> Steps[bytes]:
         # 1. A linearizable read waits until this member has applied all acknowledged writes.
         if (scope := read.scope(call)) is not None:
             yield from wait_for(partial(self.barrier.wait, scope))
 
-        # 2. A caller without permission is rejected before it can occupy a queue.
+        # 2. A caller without permission is rejected now, before its call can occupy a queue. If its
+        # token is newer than this member's state, the member first catches up.
         try:
             self._authorize(call)
         except TokenAheadError as ahead:
             yield from wait_for(partial(self.authenticator.wait_for_token, ahead.index))
             self._authorize(call)
 
-        # 3. A client gets only a few large responses at a time, and none while it does not read.
+        # 3. To bound its memory, a connection gets only a few large responses at a time, and none
+        # while its client leaves too many earlier ones unread.
         if not read.is_small(call.request):
             yield from self._wait_for_client(call)
 
-        # 4. Values that it reads in one step are cached first. A long list fetches as it goes.
+        # 4. Values that the read fetches in a single step are loaded into the cache first, so that
+        # a slow disk does not block the event loop. A long list instead fetches as it goes.
         yield from self._wait_for_time(call)
         yield from self._prefetch(call)
 
-        # 5. It runs in steps, and reserves memory as it finds out its size. If there is too little,
-        # it drops what it has built, waits in fair order until that much is reserved, and starts
-        # again at a later revision. So nothing waits for memory while it holds some.
+        # 5. The read runs in steps, and reserves memory as it finds out its size. If too little is
+        # free, it drops what it has built, waits in fair order until that much is reserved, and
+        # starts again at a later revision. So no call waits for memory while it holds some.
         while True:
             try:
                 if read.scan_slots is None:
@@ -222,7 +258,8 @@ class Pipeline:
     def _execute(self, call: Call[R], read: Read[R]) -> Steps[bytes]:
         yield from self._wait_for_time(call)
         yield from call.wait_for_stream()
-        # After the last wait, at the revision that is read.
+        # Permissions are checked here, after the last wait, so that they hold at the revision that
+        # is read. A stream that resumes (`progress` is set) may have outlived its token.
         if call.progress is None:
             # Safety: the user may have lost the permission while the call waited.
             self._authorize(call)
@@ -231,25 +268,31 @@ class Pipeline:
         response = read.execute(call)
         if not isinstance(response, (bytes, Message)):
             response = yield from response
-            # Safety: it may have seen data that was written after its user lost the permission.
+            # Safety: a read in several steps may have seen data that was written after its user
+            # lost the permission.
             self._reauthorize(call)
         if isinstance(response, bytes):
             return response
         return self.header() + response.SerializeToString()
 
     def _serve_write(self, call: Call[EstimatedWrite], kind: int) -> Steps[None]:
-        """A write waits before it is proposed, because in the log it would delay all later ones.
-        The state machine checks its permissions when it applies it.
+        """Gets the cached values and the memory that a write needs, and then proposes the write.
+
+        All waiting comes before the proposal, because a write that waited in the Raft log would
+        delay all later ones. The state machine checks permissions when it applies the write.
         """
-        # 1. A transaction that would delay other writes for too long is rejected. That reveals
-        # the size of its ranges, so it needs current keys and permissions, like a read.
+        # 1. A transaction that would delay other writes for too long is rejected. The rejection
+        # reveals the size of its ranges, so this check needs current keys and the user's
+        # permission, like a read.
         if isinstance(call.request, TxnPlan) and may_exceed_work_limit(self.keyspace, call.request):
             yield from self._check_work_limit(call)
 
-        # 2. The values that it reads are cached.
+        # 2. The values that the write reads are loaded into the cache, so that applying the write
+        # does not wait for the disk.
         yield from self._prefetch(call)
 
-        # 3. A large response is reserved, until the client's connection has it.
+        # 3. Memory for a large response is reserved now, because applying the write cannot wait for
+        # it. The reservation is released when the response is passed to the client's connection.
         client = call.client
         key_count, size = estimate_write(self.keyspace, call.request)
         if size > UNRESERVED_BYTES:
@@ -263,12 +306,13 @@ class Pipeline:
                 yield reservation.wait
             client = ObservedClient(client, lambda _: reservation.release())
 
-        # 4. The proposer takes the call over, and logs it if the rest is slow.
+        # 4. The proposer takes the call over. Only a slow wait in the steps above is logged here:
+        # `EntryApplier` logs the write if committing or applying it is slow.
         if self.waiting.pop(call, None) is not None:
             self._log_if_slow(call, response_bytes=size)
         self._proposer.propose(kind, call.message, call.request, client, call.tag, key_count)
 
-    # Its steps.
+    # --- the individual checks and waits of that path ----------------------------------------
 
     def _authorize(self, call: Call[R]) -> None:
         store = self.authenticator.store
@@ -304,7 +348,9 @@ class Pipeline:
             if loaded:
                 yield None
                 keys = uncached_keys(self.keyspace, call.request)
-            del keys[MAX_FETCHED_ROWS:]  # a waiting call must stay small
+            # Keep only this round's keys, because the memory budget does not count the list while
+            # the call waits for the disk.
+            del keys[MAX_FETCHED_ROWS:]
             if self.disk_slots.free <= 0:
                 call.drop_request()
             size = sum(map(self.keyspace.size_of, keys))
@@ -315,7 +361,7 @@ class Pipeline:
         yield from self._wait_for_time(call)
         yield from load_values(self.keyspace, keys)
 
-    # Its start and its end.
+    # --- starting, cancelling and finishing a call -------------------------------------------
 
     def _start(self, call: Call[R], steps: Steps[bytes | None]) -> None:
         task = self.scheduler.create_task(call.flow, self._respond(call, steps))
@@ -333,7 +379,9 @@ class Pipeline:
         else:
             return
         if call in self.waiting:
-            yield from self._wait_for_time(call)  # the barrier can fail thousands at once
+            # A failed read barrier fails all calls that wait for it, which can be thousands. Send
+            # their errors in time slices, or they would block the event loop together.
+            yield from self._wait_for_time(call)
         self._finish(call, status)
 
     def _cancel(self, call: Call[R], status: Status) -> None:
@@ -356,7 +404,8 @@ class Pipeline:
         if isinstance(error, AuthError) and isinstance(call.client, StreamedCall):
             self.authenticator.report_denial(call.client.stream, error, call.request)
         if isinstance(error, errors.CLIENT_ERRORS):
-            # The barrier gives one error to many calls, whose frames it would keep alive.
+            # The read barrier raises one exception object in many calls. Drop its traceback, which
+            # would otherwise keep the frames and requests of all those calls in memory.
             return errors.status_of(error.with_traceback(None))
         if isinstance(error, RejectedError):
             return error.status
@@ -372,7 +421,8 @@ class Pipeline:
     def _log_if_slow(self, call: Call[R], *, response_bytes: int) -> None:
         took_s = self.keyspace.now() - call.started_at
         if took_s > self._slow_request_s:
-            # An unknown client must not fill the log with its keys.
+            # The request's keys are logged only for an authenticated user, or while auth is
+            # disabled. An unauthenticated client must not be able to fill the log with its keys.
             is_known = call.identity is not None or not self.authenticator.store.enabled
             self._log.warn(
                 "request stats",
@@ -384,7 +434,7 @@ class Pipeline:
                 **_log_fields(call.request if is_known else None),
             )
 
-    # For the services.
+    # --- called by the services --------------------------------------------------------------
 
     def read(self, read: Read[R], unary: UnaryCall, request: R | None = None) -> None:
         """Validates and serves a read. `request` is its message, if that is already parsed."""
@@ -395,7 +445,8 @@ class Pipeline:
             client.fail(tag, errors.MALFORMED_REQUEST)
             return
         if (rejection := read.validate(request)) is not None:
-            # As in etcd, an invalid token comes first. Only Range's was not checked on arrival.
+            # As in etcd, an invalid token is reported in preference to an invalid request. This
+            # matters only for a unary Range: all other calls had their token checked on arrival.
             is_unary = not isinstance(client, StreamedCall)
             if is_unary and self.authenticator.has_invalid_token(client, head):
                 rejection = errors.INVALID_AUTH_TOKEN
@@ -467,7 +518,9 @@ class Pipeline:
 
     def _reauthorize(self, call: Call[R]) -> None:
         if call.identity is not None and call.identity.revision == call.authorized_revision:
-            # Like a stream, a call that has begun may outlive its token, but not its permissions.
+            # A call that has passed its permission check may outlive its token, as a stream does.
+            # So keep its user without checking the token again, and check only that user's current
+            # permissions.
             call.identity = self.authenticator.store.identity(call.identity.user)
         self._authorize(call)
 

@@ -24,8 +24,9 @@ _LIMIT_TAG: Final = 0x18
 _SERIALIZABLE_TAG: Final = 0x38
 _COUNT_OF_ONE_FIELD: Final = b"\x20\x01"
 _MAX_REQUEST_BYTES: Final = 1024
-"""No memory budget counts a point get while it waits for the barrier, so it must be about as small
-as its stream. Kubernetes' longest keys have under 700 bytes.
+"""The largest request that is served as a point get. The memory budget does not count its bytes
+while it waits for the read barrier, so it must be about as small as its stream's own overhead.
+Kubernetes' longest keys have under 700 bytes.
 """
 
 _MAX_SMALL_BYTES: Final = 8 << 10
@@ -68,8 +69,8 @@ def key_of(message: bytes) -> bytes:
 
 
 class PointGets:
-    """Serves point gets in batches. One that must wait for the disk or for memory continues in the
-    pipeline, as `general` would after the read barrier.
+    """Serves point gets in batches. A get that must wait for the disk or for memory continues in
+    the pipeline as an ordinary Range, which skips the read barrier that it has already passed.
     """
 
     def __init__(self, pipeline: Pipeline, general: Read[RangeRequest]) -> None:
@@ -111,7 +112,9 @@ class PointGets:
             asyncio.get_running_loop().call_later(ABANDONED_CALL_CHECK_S, self._drop_abandoned)
 
     def _drop_abandoned(self) -> None:
-        """Frees the waiting calls that have ended, which no connection counts any more."""
+        """Drops the gets that wait for the read barrier although their clients have given up. No
+        connection counts their memory any more.
+        """
         self._is_check_scheduled = False
         self._schedule_check()
         for batch in list(self._waiting.values()):

@@ -122,7 +122,9 @@ class SnapshotStream:
         if self._task is None:
             self._service.streams.add(self)
             self._task = asyncio.get_running_loop().create_task(self._run())
-            self._task.add_done_callback(self._on_done)  # also if it never starts
+            # Clean up in a done callback, not in `_run`, which never runs if the task is cancelled
+            # before it starts.
+            self._task.add_done_callback(self._on_done)
 
     def _on_done(self, _task: object) -> None:
         self._service.streams.discard(self)
@@ -191,7 +193,8 @@ class SnapshotStream:
         self._send_block(digest.digest(), 0)
 
     def _send_block(self, block: bytes, remaining: int) -> None:
-        # Passing the block through protobuf would copy it three times.
+        # The `blob` field is encoded by hand, because setting it in a protobuf message and
+        # serializing that would copy the block three times.
         head = SnapshotResponse(remaining_bytes=remaining).SerializeToString()
         self._stream.send(head + _BLOB_TAG + varint(len(block)), block, _VERSION_FIELD)
 

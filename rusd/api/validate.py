@@ -80,7 +80,9 @@ def has_too_many_fields(message: bytes, max_operations: int) -> bool:
                 else:
                     position += _FIXED_FIELD_BYTES.get(kind, 0)
         except IndexError:
-            continue  # inside an unknown group, protobuf skips it and parses the other spans
+            # This span is malformed, but keep counting the others. If it is inside an unknown
+            # group, protobuf skips it without an error, and still parses the other spans.
+            continue
     return False
 
 
@@ -165,7 +167,8 @@ def _collect_write_set(operations: list[TxnOp]) -> _WriteSet:
     ]
     for kind, plan in operations:
         if kind == TXN:
-            # Only one of the two branches runs, so they may overlap with each other.
+            # Only one branch of a nested transaction runs, so its two branches may write the same
+            # keys. Each must only avoid the writes of the enclosing branch.
             branches = _collect_write_set(plan.success), _collect_write_set(plan.failure)
             puts = branches[0].puts | branches[1].puts
             if not puts.isdisjoint(total.puts) or _any_put_is_deleted(puts, total.deletes):

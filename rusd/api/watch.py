@@ -109,7 +109,8 @@ class WatchService:
         after they have changed, and after stored data has grown.
         """
         used = self.watcher_bytes + self.hub.range_count * _RANGE_BYTES
-        # The streams' memory is in the budget for transfers, which must stay that much larger.
+        # The streams' own overhead is counted in the memory budget for transfers, not in `used`. It
+        # is added here, so that watchers leave that budget enough room for their streams.
         excess = used + len(self.streams) * STREAM_OVERHEAD_BYTES - self._pool.rebalance(used)
         if excess > 0 and self.watcher_bytes and not self.hub.is_purging:
             for stream in _streams_of_heaviest_connection(self.streams):
@@ -179,7 +180,7 @@ class WatchStream:
     def watchers(self) -> list[Watcher]:
         return list(self._watchers_by_id.values())
 
-    # From the client.
+    # --- `StreamHandler`, called by the client's connection ----------------------------------
 
     def message(self, data: bytes) -> None:
         try:
@@ -299,14 +300,16 @@ class WatchStream:
             return
         self._release(watcher)
         self._respond(WatchResponse(watch_id=watch_id, canceled=True, cancel_reason=reason))
-        # Only now, because it may cause a progress response, which would skip the missed events.
+        # Remove the watcher from the hub only after the cancel response. The removal can trigger a
+        # progress response, which would tell a still active watcher that it has all events up to a
+        # revision although it has missed some.
         self._hub.remove(watcher)
 
     def _release(self, watcher: Watcher) -> None:
         self._future_start_revisions.pop(watcher.id, None)
         self._charge(-_watcher_bytes(watcher))
 
-    # From the auth store.
+    # --- called after a change to the auth store ---------------------------------------------
 
     def recheck_permissions(self) -> None:
         """Cancels the watchers whose ranges the stream's user may no longer read. Clients treat the
@@ -334,7 +337,7 @@ class WatchStream:
         if self._user.user_name == user and self._user.has_token:
             self.stop(errors.LOGIN_EXPIRED)
 
-    # From the keyspace.
+    # --- `WatchSink`, called by the watch hub to deliver events ------------------------------
 
     @property
     def congested(self) -> bool:
@@ -342,7 +345,9 @@ class WatchStream:
         if not self._stream.congested:
             return False
         if not self.awaits_memory:
-            self._release_reservation()  # or a client that does not read would keep it
+            # Release memory that was granted for the next events, or a client that does not read
+            # would hold it indefinitely.
+            self._release_reservation()
         return True
 
     @property
@@ -370,7 +375,9 @@ class WatchStream:
         except MemoryUnavailableError:
             self._reservation.wait(self.writable)
             return False
-        self._release_reservation()  # from here on, the connection's buffers count
+        # The reservation only had to show that the events fit. Once they are sent, the memory
+        # budget counts them in the connection's buffers.
+        self._release_reservation()
         return True
 
     def _release_reservation(self) -> None:
@@ -402,13 +409,13 @@ class WatchStream:
         """Cancels a watcher whose next events were compacted."""
         del self._watchers_by_id[watcher.id]
         self._release(watcher)
-        # etcd's header has no revision here.
+        # As in etcd, the header of a response that reports a compaction has revision 0.
         response = WatchResponse(watch_id=watcher.id, canceled=True, compact_revision=revision)
         self._respond(response, revision=0)
 
     def on_read_error(self, watcher: Watcher, error: Exception, /) -> None:
-        """Cancels a watcher whose next events are corrupt in the backend. Any other error may pass,
-        so it ends the stream, which clients resume after an I/O error.
+        """Cancels a watcher whose next events are corrupt in the backend. Any other error may be
+        temporary, so it ends the whole stream instead, which clients resume after an I/O error.
         """
         if isinstance(error, CorruptBackendError):
             self._on_removed(watcher, errors.CORRUPT.message)
@@ -471,15 +478,16 @@ class WatchStream:
         """Reports that all events up to `revision` were sent, to no watcher that starts later."""
         self._drop_reached_start_revisions(revision)
         if revision < self._last_created_at_revision:
-            # The common response must wait for the new watchers, of which there may always be some.
+            # A watcher was created after `revision`, so the stream-wide response must wait. New
+            # watchers may keep arriving, so the older ones each get their own response now.
             older = [each for each in self.watchers if each.next_revision <= revision + 1]
             older = [each for each in older if each.id not in self._future_start_revisions]
             self._progress_requests = [self._keyspace.revision]
             if older:
                 self.multicast(older, EventChunk(revision, b"", 0))
-        # The response applies to all watchers. One may start at a later revision, for example after
-        # its client moved to a lagging member, and the response would then be below what that
-        # client has seen. etcd sends no response in that case.
+        # A stream-wide progress response applies to all watchers. A watcher may start at a later
+        # revision, for example after its client moved to a lagging member, and the response would
+        # then be below what that client has seen. etcd sends no response in that case.
         elif not self._future_start_revisions:
             self._respond(WatchResponse(watch_id=_NO_WATCH_ID), revision)
 

@@ -22,7 +22,7 @@ _CORS_HEADERS: Final = (
     ("Access-Control-Allow-Methods", "POST, GET, OPTIONS, PUT, DELETE"),
 )
 
-# etcd's text, because operators search for it.
+# This message is copied from etcd word for word, because operators search for its text.
 _UNKNOWN_HOST_MESSAGE: Final = """
 etcd received your request, but the Host header was unrecognized.
 
@@ -141,7 +141,9 @@ def _is_websocket_library(request: HttpRequest) -> bool:
 
 
 def _redirect_without_empty_segments(request: HttpRequest) -> HttpResponse:
-    """Redirects as etcd does. An endpoint that is configured with a trailing slash needs it."""
+    """Redirects to the same path without repeated slashes, as etcd does. A client whose endpoint is
+    configured with a trailing slash requests such paths.
+    """
     location = quote(re.sub("/+", "/", request.path))
     if request.query:
         location += "?" + quote(request.query, safe="%&=+")

@@ -54,7 +54,8 @@ def _raft_status(raw_node: RawNode) -> dict[str, object]:
             f"{member:x}": {
                 "match": each.match,
                 "next": each.next,
-                # A leader sends nothing to itself; etcd shows StateReplicate for it.
+                # The leader replicates nothing to itself, so its own progress has no real state.
+                # etcd shows StateReplicate there.
                 "state": _ETCD_PROGRESS_STATE_NAMES[
                     ProgressState.REPLICATE if member == raw_node.id else each.state
                 ],

@@ -52,7 +52,8 @@ def _reject_constant(name: str) -> NoReturn:
 
 
 _decoder: Final = json.JSONDecoder(
-    # A Python function, so that a long parse on a thread lets the event loop have the GIL.
+    # The lambda is deliberate. The C parser holds the GIL except while it runs Python code, so
+    # without a Python hook, a long parse on a thread would block the event loop.
     object_pairs_hook=lambda pairs: _JsonObject(pairs),
     parse_int=lambda text: int(text) if len(text) < 20 else _JsonNumber(text),
     parse_float=_JsonNumber,
@@ -113,7 +114,9 @@ class RequestDecoder:
         self._max_commas = _COMMAS_PER_TXN_OP * max(max_txn_ops, _DEFAULT_MAX_TXN_OPS)
         self._position = 0
         self._window_bytes = len(body)
-        """How much is converted to text for the next request. It grows until that fits."""
+        """How many bytes of the body are decoded to text to find the next request. The window grows
+        until the request fits.
+        """
 
     def __iter__(self) -> Self:
         return self
@@ -251,12 +254,14 @@ def _convert_value(
 
 
 def _invalid_value_error(field: FieldDescriptor, json_value: object) -> BadJsonError:
-    # repr() of a deeply nested list could overflow the stack.
+    # The error does not quote a list or an object, because repr() of a deeply nested one could
+    # overflow the stack.
     shown = "a list or an object" if isinstance(json_value, list) else f"{json_value!r:.80}"
     return BadJsonError(f"invalid value for field {field.json_name}: {shown}")
 
 
-# Each converter takes a value from `json`, and raises if it is invalid for the field.
+# Each converter below takes a value that `json` has parsed, and returns it as the protobuf field's
+# type. It raises if the value is invalid for the field.
 
 _match_json_number: Final = re.compile(
     r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?"
@@ -271,8 +276,8 @@ def _integer_converter(low: int, high: int) -> Callable[[FieldDescriptor, Any], 
                 raise ValueError(value)
             exact = Decimal(value)
             exponent = int(value.lower().partition("e")[2] or 0)
-            # Checked first: int() of 1e999999999 would make a billion digits. etcd limits the
-            # exponent too.
+            # Check the magnitude before converting, because int() of 1e999999999 would compute a
+            # billion digits. A 64-bit integer has at most 20 digits. etcd limits the exponent too.
             too_large = exact and max(exact.adjusted(), exponent) > 20
             if too_large or exact != exact.to_integral_value():
                 raise ValueError(value)
@@ -293,7 +298,9 @@ def _convert_bool(_field: FieldDescriptor, value: Any) -> bool:
 def _convert_string(_field: FieldDescriptor, value: Any) -> str:
     if type(value) is not str:
         raise ValueError(value)
-    value.encode()  # raises for a lone surrogate
+    # JSON can escape a lone surrogate, which is not valid in a protobuf string. Encoding the value
+    # raises a ValueError in that case.
+    value.encode()
     return value
 
 

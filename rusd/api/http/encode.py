@@ -71,12 +71,16 @@ def to_json_line(descriptor: Descriptor, message: bytes) -> Steps[bytes]:
 
 @lru_cache(maxsize=4)
 def _to_short_line(descriptor: Descriptor, message: bytes) -> bytes:
-    """Cached, because the watchers of one range get equal messages, one after the other."""
+    """Converts a small message to its line. The result is cached, because the watchers of one range
+    get equal messages, one after the other.
+    """
     return b'{"result":%b}\n' % to_json(descriptor, message)
 
 
 class JsonChunks:
-    """The result of `to_json` in chunks. Converted at once, a message takes many times its size."""
+    """Converts a large message to JSON chunk by chunk. Converting it at once, with `to_json`, would
+    take many times the message's size in memory.
+    """
 
     def __init__(self, descriptor: Descriptor, message: bytes) -> None:
         self._parts = _json_parts(descriptor, memoryview(message))
@@ -123,7 +127,8 @@ def _json_parts(descriptor: Descriptor, message: memoryview) -> Iterator[bytes]:
             if end - start > _RUN_BYTES and field.message_type is not None:
                 yield from _json_parts(field.message_type, message[payload:end])
             else:
-                # A variable would keep a second copy of the JSON while this generator is paused.
+                # The result of `to_json` is not assigned to a variable, which would keep a second
+                # copy of the JSON in memory while this generator is paused.
                 head = b"{" + name + opening
                 yield _strip(to_json(descriptor, bytes(message[start:end])), head, closing + b"}")
         yield closing

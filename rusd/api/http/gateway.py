@@ -82,7 +82,8 @@ class JsonGateway:
             exchange = websocket = WebSocket(exchange, self._channel.scheduler)
             websocket.accept(request, _websocket_subprotocol(request))
             request = _websocket_request_as_post(request)
-        # The prefix used before etcd 3.4, which 3.5 still accepts.
+        # /v3beta/ is the path prefix from before etcd 3.4. It is served because etcd 3.5 still
+        # accepts it.
         route = self._routes.get(request.path.replace("/v3beta/", "/v3/", 1))
         if route is None:
             respond_with_error(exchange, Status(Code.NOT_FOUND, "Not Found"))
@@ -134,10 +135,14 @@ class JsonGateway:
         return task
 
     def _encode(self, steps: Steps[bytes], on_done: Callable[[bytes], None]) -> Steps[None]:
-        yield None  # A task's first step runs at once, outside the scheduler's time.
+        # A task's first step runs at once, outside the scheduler's time budget. Yield first, so
+        # that all of the conversion runs in this connection's fair share.
+        yield None
         try:
             on_done((yield from steps))
-        except Exception as error:  # a bug must not stop the other clients' responses
+        except Exception as error:
+            # Log the bug instead of raising it into the scheduler, which also runs the conversions
+            # of all other clients.
             context = {"message": "a JSON response failed", "exception": error}
             self._loop.call_exception_handler(context)
 
@@ -183,7 +188,8 @@ class JsonGateway:
     ) -> None:
         exchange.listener = None
         if exchange.is_finished:
-            return  # the client disconnected while its request was read
+            # The client disconnected while its request was being parsed, so start no call.
+            return
         if body.error is not None:
             self._channel.dispatcher.stats.record_error(body.error, exchange.remote)
         if isinstance(exchange, WebSocket):
@@ -300,7 +306,9 @@ class RequestBodyParser:
         self.is_exhausted = True
 
     def closed(self) -> None:
-        """Drops the request, which may still wait for the thread when no connection counts it."""
+        """Drops the request after the client has disconnected. This parser may still be queued for
+        the thread, and no connection counts its memory any more.
+        """
         self.on_parsed = None
         self._unparsed = iter(())
         self._partial = None
@@ -435,7 +443,9 @@ class _UnaryResponder:
             steps = to_json_body(self._response_type, result)
             self._gateway.encode(self._exchange, len(result), steps, self._send_ok)
             return
-        self._release_slot()  # the client may be waiting for another response before it reads this
+        # Free the connection's large-response slot before sending in chunks. The client may read
+        # this response only after another one, which could be waiting for the slot.
+        self._release_slot()
         self._reservation.set_client_paced(is_paced=True)
         self._exchange.begin(200, (_JSON_CONTENT_TYPE_HEADER, *_OK_HEADERS))
         self._chunks = JsonChunks(self._response_type, result)
@@ -466,7 +476,9 @@ class _UnaryResponder:
 
     def closed(self) -> None:
         self._release_slot()
-        if self._chunks is not None:  # otherwise a conversion has the response, and releases it
+        # `_chunks` is set while the response waits for the client to read. If a conversion to JSON
+        # is running instead, that releases the memory reservation when it finishes.
+        if self._chunks is not None:
             self._release()
         if self.call is not None:
             self.call.cancel()
@@ -515,11 +527,13 @@ class _StreamResponder:
         )
         self._feeder.resume()
 
-    # Called by the service.
+    # --- `ResponseObserver`, called by the gRPC service --------------------------------------
 
     @property
     def congested(self) -> bool:
-        """Whether a message is unsent. Converting ahead wastes CPU time on frozen clients."""
+        """Whether the service must pause, because a message is still unconverted or the client is
+        not reading. Converting ahead would waste CPU time on clients that have stopped reading.
+        """
         return self._exchange.congested or self._reservation.size_bytes > 0
 
     def message(self, data: bytes, /) -> None:
@@ -532,7 +546,7 @@ class _StreamResponder:
         self._final_status.append(status)
         self._flush()
 
-    # Called by the client's connection.
+    # --- `HttpStreamListener`, called by the client's connection -----------------------------
 
     def closed(self) -> None:
         if self._conversion is not None:
@@ -594,7 +608,9 @@ def respond_with_error(exchange: HttpExchange, status: Status) -> None:
 
 
 def _origin_of(exchange: HttpExchange) -> InProcessPeer:
-    """Passes the address on, so that one client's password guesses do not delay others' logins."""
+    """Returns the HTTP client as the origin of an in-process call. It includes the client's
+    address, so that one client's password guesses do not delay other clients' logins.
+    """
     slot = exchange.response_slot if isinstance(exchange, Http2Exchange) else None
     return InProcessPeer(remote=exchange.remote, response_slot=slot)
 

@@ -106,11 +106,11 @@ class HealthChecks:
         for path, path_checks in checks.items():
             routes[f"/{path}"] = partial(self._handle_check_group, path, path_checks)
             for check in path_checks:
-                # The path of an individual check ignores `exclude`.
+                # A path for one check, such as /readyz/non_learner, ignores `?exclude=`.
                 routes[f"/{path}/{check[0]}"] = partial(self._run_checks, path, (check,))
         return {path: get_only(handle) for path, handle in routes.items()}
 
-    # /health.
+    # --- the /health endpoint ----------------------------------------------------------------
 
     def _handle_health(self, request: HttpRequest, exchange: HttpExchange) -> None:
         query = parse_qs(request.query)
@@ -130,7 +130,8 @@ class HealthChecks:
         if self._replica.divergence is not None and "CORRUPT" not in excluded:
             done(f"ALARM CORRUPT: {self._describe_conflict() or errors.DIVERGED.message}")
             return
-        # kubeadm's liveness probe excludes NOSPACE, since a restart frees no disk space.
+        # `?exclude=NOSPACE` also excludes a full WAL disk. kubeadm's liveness probe passes it, and
+        # restarting the member would free no disk space.
         if self._replica.disk_full_error is not None and "NOSPACE" not in excluded:
             done("NO ROOM FOR THE LOG")
         elif serializable:
@@ -146,7 +147,7 @@ class HealthChecks:
         else:
             self._check_linearizable_read(lambda reason: done(reason and f"RANGE ERROR:{reason}"))
 
-    # /livez and /readyz.
+    # --- the /livez and /readyz endpoints ----------------------------------------------------
 
     def _handle_check_group(
         self,
@@ -167,8 +168,8 @@ class HealthChecks:
         exchange: HttpExchange,
     ) -> None:
         reasons: dict[str, str] = {}
-        # `done` must not keep the request, because the barrier may keep it for longer than the
-        # client stays.
+        # Read the query now, so that `done` does not refer to the request. The read barrier may
+        # keep `done` long after the client has disconnected, and the request would stay in memory.
         is_verbose = "verbose" in parse_qs(request.query, keep_blank_values=True)
 
         def done(name: str, reason: str) -> None:
@@ -183,7 +184,7 @@ class HealthChecks:
         for name, check in checks:
             check(partial(done, name))
 
-    # The checks.
+    # --- the individual health checks --------------------------------------------------------
 
     def _check_serializable_read(self, done: CheckCallback) -> None:
         keyspace = self._keyspace
@@ -204,7 +205,8 @@ class HealthChecks:
         if self._probe.has_timed_out:
             on_read(ReadTimeoutError())
         else:
-            # A delayed write may be skipped only while the probe would notice a long delay.
+            # A LIVENESS read does not wait for a long or stalled write of keys. That is acceptable
+            # only while the periodic probe runs, because the probe's own read times out on a stall.
             scope = ReadScope.LIVENESS if self._probe.is_running else ReadScope.CLUSTER
             self._reads.wait(scope, on_read)
 
