@@ -65,8 +65,8 @@ class TlsAcceptor:
         self._log = log
         self._limits = limits
         self._pending_handshakes: dict[TlsTransport, asyncio.TimerHandle] = {}
-        # A signature takes up to a few milliseconds, and hundreds of clients may connect at the
-        # same time.
+        # Handshakes run in time slices, or they would block the event loop: each signature takes up
+        # to a few milliseconds, and hundreds of clients may connect at the same time.
         self._scheduler = RoundRobinScheduler(self._schedule_run)
         self._trickle_scheduler = RoundRobinScheduler(self._schedule_run)
         """Runs the handshakes whose clients send their messages in pieces. One byte at a time

@@ -51,7 +51,9 @@ class TlsSocket:
     def _flush(self) -> None:
         with self._lock:
             encrypted = memoryview(self._outgoing_bio.read())
-        while encrypted:  # `sendall` would time out although it makes progress
+        # Loop over `send`, so that the timeout applies to each call. `sendall` applies it to the
+        # whole transfer, and would time out on a slow link that still makes progress.
+        while encrypted:
             encrypted = encrypted[self._socket.send(encrypted) :]
 
     def recv_into(self, view: memoryview) -> int:
@@ -61,7 +63,8 @@ class TlsSocket:
         while True:
             try:
                 with self._lock:
-                    # With a buffer, `read` returns the number of bytes.
+                    # Given a buffer, `SSLObject.read` returns the number of bytes, although its
+                    # type annotation says `bytes`.
                     return cast(int, self._ssl_object.read(len(view), view))
             except ssl.SSLWantReadError:
                 count = self._socket.recv_into(self._buffer)

@@ -32,7 +32,8 @@ def server_context(
     context.num_tickets = 0
     if settings.endpoint == "client":
         context.set_alpn_protocols(["h2", "http/1.1"])
-    # The CAs come first, so that `trust` learns of a removal even if the key pair is unusable.
+    # Load the CAs before the key pair. `trust` then learns that a CA was removed from its file, and
+    # rejects that CA's certificates, even if an unusable key pair makes this reload fail.
     if settings.requires_client_certificate:
         _load_trusted_cas(context, settings.trusted_ca_file, trust, ssl.Purpose.CLIENT_AUTH)
         context.verify_mode = ssl.CERT_REQUIRED
@@ -50,7 +51,9 @@ def dial_context(
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     _set_versions_and_ciphers(context, settings)
-    context.check_hostname = False  # `PeerCertVerifier.check_outbound` checks the name
+    # OpenSSL's host name check is off, because its rules differ from Go's.
+    # `PeerCertVerifier.check_outbound` checks the name after the handshake instead.
+    context.check_hostname = False
     if settings.self_signed:
         context.verify_mode = ssl.CERT_NONE
     else:
@@ -85,7 +88,8 @@ def _load_key_pair(
         if not allow_expired:
             raise
     try:
-        # Without a password callback, OpenSSL would block on a prompt at the terminal.
+        # For an encrypted key, OpenSSL would block on a password prompt at the terminal. The empty
+        # password makes loading fail instead.
         context.load_cert_chain(cert_file, key_file, password=lambda: "")
     except (OSError, ValueError) as error:
         raise TlsError(f"{cert_file}, {key_file}: {error}") from None

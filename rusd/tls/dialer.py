@@ -51,8 +51,8 @@ class TlsDialer:
         transport only after all checks. Raises OSError.
         """
         loop = asyncio.get_running_loop()
-        # Errors are set as results. If the caller were cancelled, asyncio would log an exception as
-        # never retrieved.
+        # A handshake error is the future's result, not its exception. If the caller were cancelled,
+        # asyncio would log an exception as never retrieved.
         handshake_result: asyncio.Future[Exception | None] = loop.create_future()
 
         def on_handshake_done(_: TlsTransport, error: Exception | None) -> None:
@@ -64,7 +64,8 @@ class TlsDialer:
         address = address or host
         target = join_host_port(address, port)
         try:
-            # RFC 6066, section 3: the name that is sent has no final dot.
+            # The server name that is sent in the handshake (SNI) must have no final dot (RFC 6066,
+            # section 3).
             indicated_name = server_name.removesuffix(".")
             transport = TlsTransport(context, lambda _: None, on_handshake_done, indicated_name)
         except (ValueError, TypeError) as invalid:

@@ -50,7 +50,9 @@ def setup_client_tls(config: Config, log: Logger) -> TlsAcceptor | None:
     _warn_ignored_settings(settings, urls, log)
     if not secure_urls(urls):
         return None
-    if settings.dial_cert_file:  # validated, although it is never presented
+    # The client endpoint opens no outbound connections, so it never presents --client-cert-file.
+    # The files are still validated, so that a wrong path or key is reported at startup.
+    if settings.dial_cert_file:
         with suppress(CertificateExpiredError):
             check_key_pair(settings.dial_cert_file, settings.dial_key_file)
     return _create_acceptor(settings, PeerCertVerifier(settings, log), log)

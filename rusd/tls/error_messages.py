@@ -4,7 +4,8 @@ import re
 import ssl
 from typing import Final
 
-_UNKNOWN_ISSUER_CODE: Final = 20  # X509_V_ERR_UNABLE_TO_GET_ISSUER_CERT_LOCALLY
+# This is OpenSSL's verification error X509_V_ERR_UNABLE_TO_GET_ISSUER_CERT_LOCALLY.
+_UNKNOWN_ISSUER_CODE: Final = 20
 _UNKNOWN_ISSUER_HINT: Final = (
     " (its CA is not trusted, or was renewed with another key identifier or serial number)"
 )

@@ -16,7 +16,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from rusd.tls.trust_store import find_extension
 
-_ANY_PURPOSE: Final = 7  # X509_PURPOSE_ANY
+# This is OpenSSL's X509_PURPOSE_ANY, with which it accepts a certificate for every usage.
+_ANY_PURPOSE: Final = 7
 _TESTED_INTERPRETERS: Final = ("cpython-311", "cpython-312", "cpython-313", "cpython-314")
 """The interpreters whose SSLContext is known to start with the pointer to OpenSSL's SSL_CTX.
 
@@ -32,7 +33,8 @@ def disable_purpose_check(context: ssl.SSLContext) -> None:
     Does nothing on an untested interpreter, or if OpenSSL's functions are not accessible. OpenSSL's
     stricter check then stays on, and rejects anyExtendedKeyUsage.
     """
-    # Debug and free-threaded builds have ABI flags, and may have another object layout.
+    # The code below reads a pointer out of the SSLContext object, so it needs a known object
+    # layout. Debug and free-threaded builds, which have ABI flags, may have another one.
     if sys.implementation.cache_tag not in _TESTED_INTERPRETERS or sys.abiflags:
         return
     try:

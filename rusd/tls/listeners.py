@@ -76,9 +76,10 @@ def setup_tls(config: Config, log: Logger) -> TlsEndpoints:
     """Validates the TLS flags and loads the certificates and keys. Raises TlsError."""
     if not config.uses_tls:
         return TlsEndpoints()
+    # These imports take 0.1 s, so a member without TLS skips them at startup.
     from rusd.tls.config import validate_tls_flags
     from rusd.tls.endpoint import setup_client_tls, setup_peer_tls
-    from rusd.tls.expiry import CertExpiryMonitor  # these imports take 0.1 s
+    from rusd.tls.expiry import CertExpiryMonitor
 
     validate_tls_flags(config)
     files = config.cert_file, config.client_cert_file, config.peer_cert_file

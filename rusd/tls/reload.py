@@ -30,7 +30,9 @@ CERTIFICATE_PARSE_ERRORS: Final = (
 T = TypeVar("T")
 _FileVersion = tuple[int, int, int, int, int] | None
 _RETRY_DELAYS_S: Final = 0.1, 5.0
-"""The first and the longest delay. Checking an RSA key is too slow to repeat at each handshake."""
+"""The first and the longest delay before a failed reload is retried. Retrying at each handshake
+would be too slow, because a reload may check an RSA key.
+"""
 
 
 class FileReloader(Generic[T]):

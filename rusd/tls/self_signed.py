@@ -85,8 +85,8 @@ def _generate(
         .sign(private, SHA256())
     )
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    # Write the key first: if the certificate is missing at the next start, both are generated
-    # again.
+    # Delete the old certificate and write the new one last. After a crash in between, the
+    # certificate is missing, so the next start generates both files again.
     certificate.unlink(missing_ok=True)
     pem = private.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption())
     _write_atomically(key, pem, 0o600)

@@ -18,9 +18,9 @@ from rusd.tls.error_messages import describe_tls_error
 from rusd.wire.address import remote_address
 
 _MAX_RECORD_BYTES: Final = 16 << 10
-"""One read returns at most one record (RFC 8446, section 5.1), but allocates what it asks for.
-
-A `MemoryBIO` never shrinks, so data also passes through those in chunks of this size.
+"""The largest plaintext of a TLS record (RFC 8446, section 5.1). A read returns at most one record,
+but allocates as much as it asks for. A `MemoryBIO` never shrinks, so data also passes through the
+BIOs in chunks of this size.
 """
 
 
@@ -81,7 +81,8 @@ class TlsTransport:
         self._error: Exception | None = None
         self._can_send = True
         self._eof_delivered = self._keep_open_after_eof = False
-        # An SSL object must not be used by two threads at a time; see `to_blocking_socket`.
+        # An SSL object must not be used by two threads at a time. This lock guards it once
+        # `to_blocking_socket` has shared it with another thread.
         self._lock = Lock()
 
     def open(self, protocol: asyncio.Protocol) -> None:
@@ -166,11 +167,13 @@ class TlsTransport:
                     self._flush()
                     return
         except (OSError, ValueError) as error:
-            self._flush()  # sends the TLS alert
+            # OpenSSL may have queued a TLS alert that tells the peer why the handshake failed.
+            self._flush()
             self._state = _TlsState.CLOSED
             self._tcp_transport.close()
-            # The traceback refers to this object. If the error is kept, that is a reference cycle,
-            # and its 70 KB are freed only when the garbage collector runs, after thousands of them.
+            # Drop the traceback, which refers to this transport. If the error is kept, they form a
+            # reference cycle, and thousands of failed handshakes of 70 KB each could pile up before
+            # the garbage collector runs.
             self._on_handshake_done(self, error.with_traceback(None))
             return
         self._flush()
@@ -202,7 +205,8 @@ class TlsTransport:
         saw_eof = False
         try:
             with self._lock:
-                # A check before each read is cheaper than an exception after the last one.
+                # Check for remaining input before each read. That is cheaper than reading until
+                # OpenSSL raises SSLWantReadError.
                 while self._received or self._incoming_bio.pending or self.ssl.pending():
                     if not self._incoming_bio.pending:
                         self._feed_chunk()
@@ -287,7 +291,9 @@ class TlsTransport:
             with self._lock:
                 self.ssl.unwrap()
         except OSError:
-            pass  # the other end has not sent its close_notify yet, or has sent data instead
+            # `unwrap` has queued our close_notify, and raises because the peer has not sent its own
+            # yet, or has sent data instead. There is no need to wait for the peer's.
+            pass
         self._flush()
 
     def is_closing(self) -> bool:
@@ -330,7 +336,9 @@ class TlsTransport:
         return self._protocol
 
     def _decode_common_name(self) -> str | None:
-        """It cannot change without renegotiation, and decoding it costs as much as a get."""
+        """Returns the common name in the remote certificate, or None. The caller caches it, because
+        decoding costs as much as a get, and it cannot change without renegotiation.
+        """
         subject = (self.ssl.getpeercert() or {}).get("subject", ())
         for parts in reversed(cast(tuple[tuple[tuple[str, str], ...], ...], subject)):
             for key, value in reversed(parts):

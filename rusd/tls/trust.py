@@ -10,14 +10,16 @@ if TYPE_CHECKING:
 
     from rusd.config.url import Url
 
-_HOSTNAME_MISMATCH_CODE: Final = 62  # X509_V_ERR_HOSTNAME_MISMATCH
+# This is OpenSSL's verification error X509_V_ERR_HOSTNAME_MISMATCH.
+_HOSTNAME_MISMATCH_CODE: Final = 62
 
 
 def client_ssl_context(ca_file: str, cert: str, key: str, *, verify: bool = True) -> "SSLContext":
     """Returns a client SSL context, for `wrap_socket` only. If `ca_file` is empty, it trusts the
     system's CAs. Raises OSError.
     """
-    import ssl  # imported lazily: plaintext connections do not need it
+    # `ssl` is imported lazily, so that commands that use only plaintext connections start faster.
+    import ssl
 
     from rusd.tls.host_names import describe_mismatch, is_valid_for
 
@@ -35,12 +37,14 @@ def client_ssl_context(ca_file: str, cert: str, key: str, *, verify: bool = True
                 error.verify_message = message
                 raise error
             if not is_valid_for(host, [each for each in names if "*" not in each], addresses):
-                from rusd.tls.verify import check_issuers, peer_chain  # slow to import
+                # Only a wildcard matches the host, and a wildcard can evade a name that a CA
+                # excludes. The module that checks this is slow to import, so it is loaded here.
+                from rusd.tls.verify import check_issuers, peer_chain
 
                 check_issuers(peer_chain(self, "verified"))
 
     context = ssl.create_default_context(cafile=ca_file or None)
-    # Since Python 3.13 this flag is on by default, and rejects CAs that etcdctl accepts.
+    # Since Python 3.13, VERIFY_X509_STRICT is on by default. It rejects CAs that etcdctl accepts.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     context.set_alpn_protocols(["h2"])
     context.check_hostname = False
@@ -49,7 +53,8 @@ def client_ssl_context(ca_file: str, cert: str, key: str, *, verify: bool = True
     else:
         context.verify_mode = ssl.CERT_NONE
     if cert:
-        # Without a password callback, OpenSSL would prompt at the terminal.
+        # For an encrypted key, OpenSSL would prompt for a password at the terminal. The empty
+        # password makes loading fail instead.
         context.load_cert_chain(cert, key or None, password=lambda: "")
     return context
 
@@ -61,7 +66,7 @@ def http_connection(
 
     The arguments of `client_ssl_context` apply only to a secure URL. Raises OSError.
     """
-    # Imported here, because it slows every start down.
+    # `http.client` is imported lazily, because it would slow down every start of the program.
     from http.client import HTTPConnection, HTTPSConnection
 
     if not url.is_secure:

@@ -29,11 +29,13 @@ _DESCRIPTIVE_EXTENSIONS: Final = (
     x509.AuthorityInformationAccess,
     x509.CRLDistributionPoints,
 )
-"""These do not limit what a CA may issue. Any other extension may."""
+"""The certificate extensions that do not limit what a CA may issue. Any other one may."""
 
 
 class TrustStore:
-    """The CAs in one endpoint's file, and the certificates of those CAs that it had earlier."""
+    """The trusted CAs of one endpoint: the certificates in its CA file, and earlier certificates of
+    the same CAs that a renewal has replaced in the file.
+    """
 
     def __init__(self, settings: TlsConfig, log: Logger) -> None:
         self._file = settings.trusted_ca_file
@@ -61,7 +63,9 @@ class TrustStore:
     def problems(self) -> list[str]:
         """Returns why certificates of the file's CAs are rejected, now or after a restart."""
         if self._current:
-            with suppress(TlsError):  # the next handshake reports it
+            # An unusable CA file is not reported here, because the next handshake reloads the file
+            # and logs the error.
+            with suppress(TlsError):
                 self.load()
         return self._problems
 
@@ -93,7 +97,9 @@ class TrustStore:
                     f"member restarts, or until it expires on {old.not_valid_after_utc:%Y-%m-%d}"
                 )
         for file in self._own_files:
-            with suppress(TlsError, *CERTIFICATE_PARSE_ERRORS):  # loading the key pair reports it
+            # An unreadable certificate file is skipped here, because loading the member's key pair
+            # reports that error.
+            with suppress(TlsError, *CERTIFICATE_PARSE_ERRORS):
                 problems += self._check_own_chain(file)
         for problem in problems:
             if problem not in self._problems:
@@ -101,7 +107,10 @@ class TrustStore:
         self._problems = problems
 
     def _check_own_chain(self, file: str) -> list[str]:
-        """At startup, only the member's own certificates can show that their CA was renewed."""
+        """Returns a problem if a CA in the CA file has signed the member's certificate `file`, but
+        OpenSSL would not accept it as the issuer. At startup, the earlier CA certificate is
+        unknown, so only this mismatch can show that the CA was renewed.
+        """
         for certificate in read_certificates(file):
             issuers = [each for each in self._current if _has_signed(each, certificate)]
             mismatches = [_mismatch(certificate, each) for each in issuers]
@@ -137,7 +146,8 @@ def _constraints(certificate: x509.Certificate) -> dict[x509.ObjectIdentifier, o
     constraints: dict[x509.ObjectIdentifier, object] = {}
     for extension in certificate.extensions:
         value = extension.value
-        # Tools differ in the other key usages, which do not matter for an issuer.
+        # A KeyUsage extension that allows signing certificates does not count as a constraint.
+        # Tools differ in which other usages they add, and those do not matter for an issuer.
         may_sign = isinstance(value, x509.KeyUsage) and value.key_cert_sign
         if not may_sign and not isinstance(value, _DESCRIPTIVE_EXTENSIONS):
             constraints[extension.oid] = value

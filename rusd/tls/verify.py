@@ -22,9 +22,14 @@ from rusd.tls.reload import CERTIFICATE_PARSE_ERRORS, FileReloader, read_crl
 from rusd.tls.trust_store import TrustStore, find_extension
 
 _DNS_TIMEOUT_S = 5.0
-"""How long a dialing peer waits. The results of slower lookups serve its next attempt."""
-_MAX_SESSIONS = 20 * 1024  # the size of OpenSSL's session cache
-_ENCODING_DER = 2  # ENCODING_DER in Python's module _ssl
+"""How long an inbound peer connection waits for the DNS lookups that check its address. A slower
+lookup continues, and its result serves the peer's next attempt.
+"""
+# The verified chain of a TLS 1.2 client is kept for when it resumes its session. This many chains
+# are kept, which is the size of OpenSSL's session cache.
+_MAX_SESSIONS = 20 * 1024
+# This is ENCODING_DER of Python's private module `_ssl`, which `peer_chain` needs before 3.13.
+_ENCODING_DER = 2
 
 
 class CertificateRejectedError(OSError):
