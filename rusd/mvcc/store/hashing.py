@@ -29,6 +29,7 @@ _ROW_COST_BYTES: Final = 500
 takes to read the row.
 """
 _ROWS_PER_CHECK = 256
+"""How many rows `hash_keys` scans between two checks of its time slice."""
 
 
 class HashResult(NamedTuple):
@@ -47,7 +48,8 @@ def hash_keys(keyspace: Keyspace, revision: int) -> Steps[HashResult]:
     """
     revision, compacted = _resolve_revision(keyspace, revision)
     backend = keyspace.backend
-    # These see the backend as of now, regardless of later writes and physical compaction.
+    # The cursor, and the scan or snapshot below, see the backend as of now. Writes and physical
+    # compaction between the steps therefore cannot change the hash.
     events = Cursor(backend.events, None, None, is_bulk_read=True)
     if revision == keyspace.revision:
         key_count = None if keyspace.has_unwritten_changes else keyspace.key_count
@@ -58,7 +60,8 @@ def hash_keys(keyspace: Keyspace, revision: int) -> Steps[HashResult]:
     total = revision
     time_slice = TimeSlice(keyspace.now)
 
-    # 1. Hash the small values that have not changed, and note the events that have the others.
+    # 1. Hash the KeyValues that the scan returns in full: small ones that are still current. For
+    # the others it returns only a reference, so note which rows of the events table hold them.
     wanted = _EventRows()
     for values in batches:
         for value in values:
@@ -69,7 +72,8 @@ def hash_keys(keyspace: Keyspace, revision: int) -> Steps[HashResult]:
         if time_slice.is_over():
             yield from time_slice.pause()
 
-    # 2. Read those in file order, which costs a third of reading them in key order.
+    # 2. Read the noted events in revision order, which is their order on disk. That costs a third
+    # of reading them in key order, and the sum does not depend on the order.
     for row in wanted.in_order():
         total += _hash_of(row, events.require(row)[REVISION_BYTES:])
         if time_slice.is_over():
@@ -99,7 +103,11 @@ def _hash_of(packed_revision: bytes, encoded_kv: bytes) -> int:
 
 
 class _EventRows:
-    """A set of packed revisions, of 12 bytes each, that is sorted 256 revisions at a time."""
+    """Collects packed revisions compactly, at 12 bytes each, and yields them in order.
+
+    They are bucketed by all but the last byte of the main revision. Each sort thus covers only 256
+    main revisions, instead of blocking the event loop with one large sort.
+    """
 
     def __init__(self) -> None:
         self._buckets: defaultdict[bytes, bytearray] = defaultdict(bytearray)
