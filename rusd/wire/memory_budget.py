@@ -49,6 +49,33 @@ from rusd.wire.shared_chunks import SharedChunks
 UNRESERVED_BYTES: Final = 32 << 10
 """A response or a chunk of events up to this size needs no reservation, and so never waits."""
 
+# The thresholds of the memory budget, in sixteenths of its capacity.
+_TIGHT_SIXTEENTHS: Final = 8
+"""Above this usage, streams stop queueing, so that unread events leave room for reservations."""
+_IN_ORDER_SIXTEENTHS: Final = 13
+"""The largest reservation, and the usage up to which reservations are admitted in fair order. A
+very large one may exceed it by the baseline (`_BASELINE_SIXTEENTHS`). The rest of the budget is for
+the headroom, and for small allocations that are not reserved.
+"""
+_HEADROOM_SIXTEENTHS: Final = 2
+"""The size of the headroom, through which small waiters overtake a large one that does not fit."""
+_NON_WAITING_SIXTEENTHS: Final = 15
+"""Work that cannot wait may fill the budget up to here. It stops short of the capacity, which
+leaves room for small allocations that are not reserved.
+"""
+_BASELINE_SIXTEENTHS: Final = 2
+"""A usage up to here keeps no reservation waiting, so no client is checked for slowness. Open
+streams always buffer something, so the largest reservation cannot wait for a usage of zero.
+"""
+_CLOSE_ANY_SIXTEENTHS: Final = 20
+"""Above this usage, the largest connections are closed even if they are not slow. The margin above
+the capacity lets a burst of unreserved allocations drain without closing any connection.
+"""
+_TRIM_HEAP_SIXTEENTHS: Final = 20
+"""While memory is tight, free heap is returned to the kernel if the process's resident memory is
+above this part of the initial capacity. A smaller process is spared the cost of trimming.
+"""
+
 _MEASUREMENTS_PER_BUDGET: Final = 16
 """The connections are measured whenever they have buffered 1/N of the budget."""
 _RECHECK_DELAY_S: Final = 0.002
@@ -73,6 +100,10 @@ _SLOW_CHECKS: Final = 15
 `_MAX_CHECKS_TO_DRAIN` check intervals to transfer what the member holds for it. A shorter period
 would mislead, because socket buffers and flow-control windows hide seconds of steady progress.
 """
+
+
+def _sixteenths(size_bytes: int, count: int) -> int:
+    return size_bytes * count // 16
 
 
 class MemoryUnavailableError(Exception):
@@ -152,7 +183,8 @@ class Reservation:
         changes nothing, if growing would bring the budget close to exhaustion.
         """
         budget = self._budget
-        if size - self.size_bytes > max(0, budget.capacity_bytes * 15 // 16 - budget.used_bytes):
+        max_used_bytes = _sixteenths(budget.capacity_bytes, _NON_WAITING_SIXTEENTHS)
+        if size - self.size_bytes > max(0, max_used_bytes - budget.used_bytes):
             return False
         if size != self.size_bytes:
             self.resize(size)
@@ -290,7 +322,7 @@ class MemoryBudget:
         except after `resize` has lowered that below the usage. It then follows the usage down, so
         that shrinking the budget closes no connection.
         """
-        self._max_heap_bytes = capacity_bytes * 5 // 4
+        self._max_heap_bytes = _sixteenths(capacity_bytes, _TRIM_HEAP_SIXTEENTHS)
         self.refusals = refusals
         self._loop = asyncio.get_running_loop()
         self.connections: Collection[MemoryConsumer] = ()
@@ -331,7 +363,7 @@ class MemoryBudget:
     @property
     def max_reservation_bytes(self) -> int:
         """The largest size that `Reservation.take` reserves, even if the work needs more."""
-        return self.capacity_bytes * 13 // 16
+        return _sixteenths(self.capacity_bytes, _IN_ORDER_SIXTEENTHS)
 
     def has_room(self, size: int, held: int = 0) -> bool:
         """Returns whether work that holds `held` bytes may have `size` bytes without waiting."""
@@ -344,7 +376,8 @@ class MemoryBudget:
         The result has a lower bound, because open streams always buffer something. Without it, the
         largest reservation would wait forever for a usage of zero.
         """
-        return max(self.capacity_bytes // 8, self.max_reservation_bytes - size)
+        baseline_bytes = _sixteenths(self.capacity_bytes, _BASELINE_SIXTEENTHS)
+        return max(baseline_bytes, self.max_reservation_bytes - size)
 
     def resize(self, capacity_bytes: int) -> None:
         """Changes the capacity. Shrinking it below the current usage closes no connection."""
@@ -391,7 +424,7 @@ class MemoryBudget:
     def _update_pressure(self) -> None:
         used = self.reserved_bytes + self._measured_bytes
         self._granted_bytes = max(self.capacity_bytes, min(self._granted_bytes, used))
-        self.is_tight = 2 * used > self.capacity_bytes
+        self.is_tight = used > _sixteenths(self.capacity_bytes, _TIGHT_SIXTEENTHS)
         self.is_exhausted = used > self.capacity_bytes
         if self.is_tight and self._loop.time() >= self._next_trim_at:
             # malloc keeps the pages of freed small buffers, and maps new pages for large ones.
@@ -414,7 +447,7 @@ class MemoryBudget:
         """
         self._is_recheck_scheduled = False
         self._measure()
-        excess = self.used_bytes - self._granted_bytes * 5 // 4
+        excess = self.used_bytes - _sixteenths(self._granted_bytes, _CLOSE_ANY_SIXTEENTHS)
         if excess > 0:
             self._close_largest(self._holdings(), excess, Limit.MEMORY)
         self._admit_in_order()
@@ -446,7 +479,8 @@ class MemoryBudget:
         while waiters:
             waiter = waiters[0]
             if not waiter.is_stale:
-                headroom = self.capacity_bytes // 8 - self._overtaker_bytes
+                headroom = _sixteenths(self.capacity_bytes, _HEADROOM_SIXTEENTHS)
+                headroom -= self._overtaker_bytes
                 if 2 * waiter.size > min(headroom, self.capacity_bytes - self.used_bytes):
                     return
                 self._admit(waiter)
@@ -472,7 +506,7 @@ class MemoryBudget:
         heapify(self._waiters_by_size)
         previous = self._progress
         self._progress = {}
-        if self.used_bytes <= self.capacity_bytes // 8:
+        if self.used_bytes <= _sixteenths(self.capacity_bytes, _BASELINE_SIXTEENTHS):
             # If the previous check tracked connections, a backlog has just ended. Return its freed
             # buffers to the kernel, because malloc would keep them.
             if previous:

@@ -75,6 +75,14 @@ class Http2ConnectionOwner(Protocol):
         """Callback for reporting newly buffered bytes to the memory budget."""
 
 
+# The costs of expensive frames, which count as several against `frames_per_slice`.
+_PAYLOAD_BYTES_PER_FRAME_COST: Final = 64
+"""Decoding this many bytes of headers or settings counts as one more frame."""
+_CALLS_PER_FRAME_COST: Final = 8
+"""A SETTINGS frame visits every open call. This many calls count as one more frame."""
+_DECOMPRESSED_BYTES_PER_FRAME_COST: Final = 2048
+"""Decompressing this many bytes takes about as long as handling an ordinary frame."""
+
 # Connection states. These are plain integers, which compiled code compares without a lookup.
 _AWAITING_SETTINGS: Final = 0
 """Connection state: the client's first frame, which must be SETTINGS, has not arrived yet."""
@@ -264,7 +272,7 @@ class Http2Connection:
                     route = route_cache[block]
                 else:
                     route = self._header_decoder.decode(block)
-                    budget -= length >> 6
+                    budget -= length // _PAYLOAD_BYTES_PER_FRAME_COST
                     calls.count_header_list(self._header_decoder.list_bytes)
                 if route.batch is not None:
                     streams.last_stream_id = stream_id
@@ -331,10 +339,10 @@ class Http2Connection:
                 return self._handle_data(flags, stream_id, payload)
             if frame_type == HEADERS:
                 self._handle_headers(flags, stream_id, payload)
-                return len(payload) >> 6
+                return len(payload) // _PAYLOAD_BYTES_PER_FRAME_COST
             if frame_type == CONTINUATION:
                 self._handle_continuation(flags, payload)
-                return len(payload) >> 6
+                return len(payload) // _PAYLOAD_BYTES_PER_FRAME_COST
             if frame_type == WINDOW_UPDATE:
                 self._handle_window_update(stream_id, payload)
             elif frame_type == RST_STREAM:
@@ -350,7 +358,8 @@ class Http2Connection:
                 if frame_type == SETTINGS:
                     if self._state == _AWAITING_SETTINGS:
                         self._state = _OPEN
-                    return (len(self._streams.calls) >> 3) + (len(payload) >> 6)
+                    calls_cost = len(self._streams.calls) // _CALLS_PER_FRAME_COST
+                    return calls_cost + len(payload) // _PAYLOAD_BYTES_PER_FRAME_COST
         except Http2StreamError as error:
             self.calls.reset(stream_id, error.code)
         return 0
@@ -452,8 +461,7 @@ class Http2Connection:
                 calls.end_request(stream)
             else:
                 self._inbound_flow.update_stream_window(stream)
-        # Decompressing 2 KiB takes about as long as handling an ordinary frame.
-        return (stream.reader.decompressed_bytes - inflated) >> 11
+        return (stream.reader.decompressed_bytes - inflated) // _DECOMPRESSED_BYTES_PER_FRAME_COST
 
     def _try_deliver_single_message(
         self, stream: Stream, buffer: bytes, start: int, end: int

@@ -8,6 +8,11 @@ from typing import Final
 
 from rusd.wire.grpc import Code, Status
 
+_MAX_STATUS_MESSAGE_BYTES: Final = 2048
+"""Error messages are truncated to this size. Percent-encoding can triple it, and the result must
+fit in one frame, and in the header list that clients accept.
+"""
+
 
 def encode_header_field(name: bytes, value: bytes) -> bytes:
     """Encodes a literal header field without indexing (RFC 7541 section 6.2.2)."""
@@ -39,9 +44,8 @@ def encode_trailers(status: Status | None) -> bytes:
         return OK_TRAILERS
     block = encode_header_field(b"grpc-status", b"%d" % status.code)
     if status.message:
-        # Truncate the error message. A longer one could exceed the one frame that trailers are sent
-        # in, or the size of the header list that clients accept.
-        text = status.message.encode("utf-8", "replace")[:2048].decode("utf-8", "ignore")
+        truncated = status.message.encode("utf-8", "replace")[:_MAX_STATUS_MESSAGE_BYTES]
+        text = truncated.decode("utf-8", "ignore")
         block += encode_header_field(b"grpc-message", percent_encode(text))
     return block
 
