@@ -66,8 +66,9 @@ class AuthService:
         self._log = log
         self._tasks = BackgroundTasks()
         self._signing_slot = FairSemaphore(1)
-        """A JWT's signature can take milliseconds. Without this slot, one client's logins could
-        occupy every core, and those of other users would wait behind them.
+        """Lets one JWT be signed at a time, in fair order. A signature can take milliseconds, so
+        one client's logins could otherwise occupy every core, and those of other users would wait
+        behind them.
         """
 
     def rpcs(self) -> list[Rpc]:
@@ -133,7 +134,9 @@ class AuthService:
         return ReadScope.CLUSTER if is_own else ReadScope.METADATA
 
     def _authorize_read(self, identity: AuthIdentity | None, request: object) -> None:
-        """Root may read everything, and others only what is about themselves."""
+        """Raises `AuthError` unless the caller may make this Auth read. Root may read everything,
+        and other users only what concerns themselves.
+        """
         if not self._is_about_caller(identity, request):
             self._auth_store.check_admin(identity)
 
@@ -209,8 +212,9 @@ class AuthService:
             await self._check_may_set_password(caller, request.password)
             user = self._auth_store.find_user(request.name)
             if user and await self._hasher.is_unchanged(request.password, user.password):
-                # Configuration management sets the same password repeatedly. Keeping the hash keeps
-                # the user's tokens valid.
+                # The password is unchanged, as when a configuration management tool sets it on
+                # every run. Keep the stored hash: a new one would have another salt, count as a
+                # change, and revoke the user's tokens.
                 request.hashedPassword = user.password.decode()
             else:
                 request.hashedPassword = (await self._hasher.hash(request.password)).decode()
@@ -275,22 +279,29 @@ class AuthService:
         """
         hashed = self._password_hash(name)
         availability = self._availability
-        # While the primary checks each login, only bcrypt's rate here protects it from a flood.
+        # A standby cluster whose copy of the passwords may be outdated forwards logins to the
+        # primary cluster. It then bypasses the cache of correct passwords, because only the
+        # slowness of bcrypt here keeps a flood of logins from reaching the primary.
         use_cache = not availability.are_passwords_outdated
         is_match = await self._hasher.verify(password, hashed, source, use_cache=use_cache)
         await availability.poll_users()
-        if hashed is None:  # only now, or a standby would reject unknown users sooner
+        # Reject an unknown user only after the hash and the poll above. A faster rejection would
+        # reveal which user names exist.
+        if hashed is None:
             raise AuthFailedError
         revision = None
-        # Safety: a password that the primary has replaced must not log in here.
-        if availability.are_passwords_outdated:  # only on a standby
+        # Safety: on a standby cluster, the stored hash may be of a password that has since been
+        # changed on the primary cluster. The old password must not log in, so the primary checks
+        # it.
+        if availability.are_passwords_outdated:
             revision = await availability.log_in_to_primary(name, password)
         if revision is None:
             if not is_match:
                 raise AuthFailedError
             revision = availability.outdated_passwords_revision or self._auth_store.revision
         if self._password_hash(name) != hashed:
-            raise AuthFailedError  # the password changed while it was being verified
+            # The password was changed during the waits above, so the verified one is the old one.
+            raise AuthFailedError
         return hashed, revision
 
     def _password_hash(self, name: str) -> bytes | None:

@@ -68,7 +68,9 @@ class AuthenticatedClient:
         identify: Callable[[], AuthIdentity | None] | None,
     ) -> None:
         self.identify = identify
-        """Repeats `Authenticator.identify_call`, for a write that a standby is about to forward."""
+        """Identifies the caller again, as `Authenticator.identify_call` does. A standby cluster
+        calls it before it forwards a write to the primary.
+        """
         self.identity = identity
         self.common_name = connection.common_name
         self.may_build_large_response = connection.may_build_large_response
@@ -105,7 +107,9 @@ class StreamIdentity:
             self._authenticator.extend_token(self._stream.head)
             return store.identity(self.user_name)
         identity = self._authenticator.identify_stream(self._stream)
-        # A JWT with an older auth revision may predate the user's current password.
+        # Remember the user for the rest of the stream only if the token has the current auth
+        # revision. A JWT with an older one may have been issued for a password that has since been
+        # changed.
         if identity is not None and identity.revision == store.revision:
             self.user_name = identity.user
         return identity
@@ -165,8 +169,11 @@ class Authenticator:
         return self._access_by_path.get(path, Access.ROOT)
 
     def observable(self, connection: ClientIdentity, head: RequestHeaders, message: bytes) -> bytes:
-        """Returns what an observer of calls may parse or keep of a request: all of it, or nothing
-        if it is large and has no user. Such a call is rejected, or admitted again later.
+        """Returns the bytes of a request that an observer, such as the audit log, may parse or
+        keep.
+
+        That is the whole `message`, or b"" if auth is enabled and the request is large and has no
+        valid user. Such a call is either rejected, or dispatched again once its token is known.
         """
         is_large = len(message) > MAX_ANONYMOUS_REQUEST_BYTES and self.store.enabled
         # Safety: an unauthenticated client must not make the member parse a large request.
@@ -202,8 +209,8 @@ class Authenticator:
         caller: UnaryClient | None = None
         for call in calls:
             connection, stream, head, message = call
-            # A connection's calls are adjacent. Resolving their token only once halves the cost per
-            # call.
+            # The calls of one connection are adjacent in the batch, so reuse the previous call's
+            # identity if the headers are the same. That halves the cost per call.
             if caller is not None and connection is last and head is last_head:
                 admitted.append((caller, stream, head, message))
                 continue
@@ -221,28 +228,34 @@ class Authenticator:
                 caller = AuthenticatedClient(connection, identity, self._repeater(head, identity))
                 last = None if identity is None else connection
                 last_head = head
-                # Safety: a request that the audit log cannot see must have no effect.
+                # Safety: reject a large request that has no user. The audit log does not parse such
+                # a request, so it would otherwise take effect without a record of what it changed.
                 if identity is not None or _admit_anonymous(call, errors.USER_EMPTY):
                     admitted.append((caller, stream, head, message))
         return admitted
 
     def _repeater(self, head: RequestHeaders, identity: AuthIdentity | None) -> Identify | None:
-        """Returns a function that repeats `identify_call`. It does not keep the headers, because a
-        write can outlive its call.
+        """Returns a function that identifies the same caller again, as `identify_call` does, or
+        None for an anonymous caller.
+
+        The function does not refer to `head`. A write can outlive its call, and would keep the
+        headers in memory.
         """
         if (token := _token_of(head)) is not None:
             return partial(self._identify_token, token, head.path)
         return None if identity is None else partial(self.store.identity, identity.user)
 
     def credentials_of(self, head: RequestHeaders) -> dict[bytes, bytes]:
-        """Returns the least metadata that identifies the same user, for a call that outlives the
-        one with `head`.
+        """Returns the minimal gRPC metadata that identifies the same user as `head`, for an
+        internal call that may outlive the client's call.
         """
         if not self.store.enabled:
             return {}
         if (token := _token_of(head)) is not None:
             return {_TOKEN_HEADER: token}
-        # Safety: a gateway's certificate does not identify the gateway's client.
+        # Safety: keep the header that marks a call as forwarded by an HTTP gateway. Without it, the
+        # gateway's client would be identified by the gateway's own TLS certificate, and get that
+        # user's permissions.
         return {_GATEWAY_HEADER: b""} if _GATEWAY_HEADER in head.metadata else {}
 
     def is_token_ahead(self, path: str, stream: ServerStream) -> bool:
@@ -282,15 +295,19 @@ class Authenticator:
             method_permissions.check_access_level(self.authorizer, access_level, identity)
         except TokenAheadError:
             if access_level is Access.DELEGATED:
-                return None  # the service's local calls will wait for the token
-            # The token may still become valid here, and clients reopen the stream after this error.
+                # Admit the stream. The Lock and Election services make KV, Lease and Watch calls
+                # with its token, and those wait until the token's log entry is applied.
+                return None
+            # This member has not applied the log entry that issued the token, so the token may
+            # still become valid. Return a timeout, after which clients reopen the stream.
             return errors.TIMEOUT_WAIT_APPLIED_INDEX
         except AuthError as error:
             if access_level is Access.PER_REQUEST:
                 return None
             self.report_denial(stream, error)
             status = errors.status_of(error)
-            # As in etcd, errors of a service's local client lose their gRPC code.
+            # etcd's Lock and Election services (`DELEGATED`) return auth errors with the gRPC code
+            # UNKNOWN, because the errors pass through an in-process client. Match that.
             return (
                 Status(Code.UNKNOWN, status.message) if access_level is Access.DELEGATED else status
             )
@@ -323,7 +340,8 @@ class Authenticator:
 
     def _identify_token(self, token: bytes, path: bytes) -> AuthIdentity:
         now = self._now()
-        # The listeners hear of a change only at the end of its log entry.
+        # An auth change clears the token cache through a listener, but only once its whole log
+        # entry is applied. Until then, `has_unnotified_changes` shows that the cache may be stale.
         if now >= self._token_cache_expires_at or self.store.has_unnotified_changes:
             self._token_cache.clear()
             self._token_cache_expires_at = now + _TOKEN_CACHE_TTL_S
@@ -368,7 +386,8 @@ class Authenticator:
         self, connection: ClientIdentity, metadata: Mapping[bytes, bytes]
     ) -> AuthIdentity | None:
         name = connection.common_name
-        # A gateway's certificate does not identify the gateway's client.
+        # Ignore the certificate of a call that an HTTP gateway has forwarded. That certificate is
+        # the gateway's, so every client of the gateway would get its user's permissions.
         if not name or _GATEWAY_HEADER in metadata:
             return None
         return self.store.identity(name)
@@ -376,7 +395,8 @@ class Authenticator:
     def wait_for_token(self, index: int, done: Callable[[Exception | None], None]) -> None:
         """Calls `done` with None once the log entry `index`, which issued a token, is applied.
 
-        It gets `InvalidAuthTokenError` if no such entry is committed, or the barrier's error.
+        `done` gets `InvalidAuthTokenError` instead if no such entry is committed, or the read
+        barrier's error if this member could not catch up.
         """
 
         def on_caught_up(error: Exception | None) -> None:
@@ -429,8 +449,11 @@ def _token_of(head: RequestHeaders) -> bytes | None:
 
 
 def _admit_anonymous(call: UnaryCall, rejection: Status) -> bool:
-    """Returns whether a call without a user is small enough, and otherwise fails it. The audit log
-    cannot see a larger one, so it must not take effect, even if auth is about to be disabled.
+    """Returns whether a call without a user is small enough to admit, and otherwise fails it with
+    `rejection`.
+
+    The audit log does not parse a larger request, so that request must not take effect, even if
+    auth is about to be disabled.
     """
     connection, tag, _, message = call
     if len(message) <= MAX_ANONYMOUS_REQUEST_BYTES:

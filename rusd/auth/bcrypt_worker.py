@@ -5,12 +5,12 @@ is `[job ID, whether the password matches]` for a hash, `[job ID, new hash]` for
 ID, null, message]` for an error. A line `[]` means that a thread is ready for another job. The
 process exits when stdin closes, that is, when the member exits.
 
-Only failed checks are throttled. The member remembers a password that has matched, so successful
-checks cannot become a flood, and a fleet of different users needs them to be fast.
+Only failed password checks are throttled. Successful checks cannot become a flood, because the
+member caches a password that has matched. They must be fast when many different users log in.
 
-Threads inside the member would stall its event loop on a busy machine. When such a thread requests
-the GIL, the event loop releases it and waits until the thread has run, but the thread must first
-wait for a CPU behind all other work.
+bcrypt runs in its own process, because threads inside the member would stall its event loop on a
+busy machine. When such a thread requests the GIL, the event loop releases it and waits until the
+thread has run, but the thread must first wait for a CPU behind all other work.
 """
 
 import json
@@ -47,7 +47,9 @@ its CPU time by this factor.
 
 
 class HashCpuBudget:
-    """A token bucket for one thread's failed checks, so that guessing cannot starve other work."""
+    """A token bucket that limits the CPU time of one thread's failed password checks, so that
+    password guessing cannot starve other work.
+    """
 
     def __init__(self, now: float, only_bursts: bool) -> None:
         """Starts with a full budget. Normally a hash is charged only if it competed with other work
@@ -80,7 +82,9 @@ def main() -> None:
         threading.Thread(target=_worker_loop, args=(jobs, only_bursts), daemon=True).start()
     for line in sys.stdin.buffer:
         jobs.put(line)
-    os._exit(0)  # do not wait for running hashes: at the highest cost, one takes hours
+    # The member has closed stdin. Exit without waiting for running hashes, because one at the
+    # highest bcrypt cost takes hours.
+    os._exit(0)
 
 
 def _worker_loop(jobs: "SimpleQueue[bytes]", only_bursts: bool) -> None:
@@ -109,7 +113,9 @@ def _run_job(job_id: int, password: str, hash_or_cost: str | int) -> list[object
 
 
 def _write_reply(values: list[object]) -> None:
-    os.write(1, json.dumps(values).encode() + b"\n")  # short enough to be atomic
+    # Several threads write replies without a lock. Each reply is one short write, which is atomic,
+    # so the lines cannot interleave.
+    os.write(1, json.dumps(values).encode() + b"\n")
 
 
 if __name__ == "__main__":

@@ -1,6 +1,7 @@
 """JSON Web Tokens (RFC 7519), which one member signs and all can verify without a log entry.
 
-A token carries the auth revision, so any change to users or roles invalidates it.
+A token carries the auth revision of its login. After any change to users or roles, checks of key
+permissions reject the token as outdated, and the client must log in again.
 """
 
 import time
@@ -31,7 +32,8 @@ JWT_OPTIONS: Final = ("sign-method", "pub-key", "priv-key", "ttl")
 _AUTH_REVISION_LIMIT: Final = 2**63
 
 _DECODE_OPTIONS: Final[Options] = {
-    # etcd's library does not check these claims.
+    # etcd's JWT library does not check these claims. Skip them too, so that a token that etcd
+    # accepts is not rejected because of them.
     "verify_aud": False,
     "verify_iss": False,
     "verify_sub": False,
@@ -51,8 +53,8 @@ class JwtTokens:
     signs_tokens = True
 
     def __init__(self, options: dict[str, str], clock: Callable[[], float] = time.time) -> None:
-        """`options` come from `--auth-token`; `clock` returns Unix time. Raises
-        `TokenOptionsError`.
+        """Loads the keys that `options`, the settings in `--auth-token`, name. `clock` returns Unix
+        time. Raises `TokenOptionsError`.
         """
         self._method = options.get("sign-method", "")
         if self._method not in SIGN_METHODS:
@@ -66,7 +68,9 @@ class JwtTokens:
         keys = _load_keys(self._method, options.get("pub-key", ""), options.get("priv-key", ""))
         self._sign_key, self._verify_key = keys
         self._verified_tokens: TokenCache[tuple[AuthIdentity, float]] = TokenCache()
-        """Identity and expiry by token. Cached because verifying a signature takes 50 to 500 us."""
+        """The identity and expiry time of each verified token. They are cached because verifying a
+        signature takes 50 to 500 us.
+        """
 
     def resolve(self, token: str) -> AuthIdentity:
         cached = self._verified_tokens.entries.get(token)
@@ -81,7 +85,9 @@ class JwtTokens:
     def _verify(self, token: str) -> tuple[AuthIdentity, float]:
         try:
             claims = jwt.decode(token, self._verify_key, [self._method], options=_DECODE_OPTIONS)
-            expires = float(int(claims["exp"]) if "exp" in claims else "inf")  # as PyJWT rounds
+            # Truncate the expiry time to whole seconds, as PyJWT does, so that a cached token
+            # expires at the same time as one that is verified again.
+            expires = float(int(claims["exp"]) if "exp" in claims else "inf")
         except (jwt.PyJWTError, ValueError, OverflowError, RecursionError):
             raise InvalidAuthTokenError from None
         return _identity_from_claims(claims), expires
@@ -136,7 +142,8 @@ def _load_keys(method: str, public: str, private: str) -> _JwtKeys:
         secret = _read_key_file("priv-key", private) if private else None
         if not secret:
             raise TokenOptionsError("--auth-token: priv-key: missing key data")
-        # etcd accepts a short secret. PyJWT would warn of it with every token.
+        # Accept a short HMAC secret, as etcd does. Without this filter, PyJWT would warn about the
+        # secret's length for every token.
         warnings.simplefilter("ignore", jwt.InsecureKeyLengthWarning)
         return _JwtKeys(secret, secret)
     sign = _load_pem_key("priv-key", private, lambda pem: load_pem_private_key(pem, None))

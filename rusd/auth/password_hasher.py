@@ -29,8 +29,10 @@ from rusd.runtime.worker_process import WorkerProcess
 
 
 class LoginSource(NamedTuple):
-    """A login's flow in the fair queue. Addresses are served equally, as are each one's users, so
-    password guessing from one address delays a login from another by only one hash.
+    """The client address and user name by which a login is scheduled in the fair queue.
+
+    Addresses get equal shares, as do the users of one address. So password guessing from one
+    address delays a login from another by only one hash.
     """
 
     client: str
@@ -50,8 +52,9 @@ _HASH_COST_S: Final = 0.05
 _CACHE_HIT_COST_S: Final = 0.0002
 """What the fair queue charges for a remembered password: the event loop's time for a login."""
 _FAILURE_COST_S: Final = 7 * _HASH_COST_S
-"""The further charge for a wrong password, after which a throttled thread sleeps this long. Without
-the charge, each honest login that needs a hash would wait for one such sleep.
+"""The fair queue's extra charge for a wrong password: the time that a throttled bcrypt thread
+sleeps after a failed check. Without the charge, each honest login that needs a hash would wait for
+one such sleep.
 """
 _ADMIN_SOURCE: Final = LoginSource("administrator", "")
 """The source of the jobs that set a password."""
@@ -73,7 +76,8 @@ class PasswordHasher:
     def __init__(self, cost: int = DEFAULT_BCRYPT_COST) -> None:
         """Each increment of the bcrypt `cost` doubles the work of a hash."""
         self._cost = cost
-        # A hash that no password matches, so that unknown users take as long as known ones.
+        # The password of an unknown user is checked against this hash, which nothing matches. The
+        # login then takes as long as a known user's, and does not reveal which names exist.
         self._dummy_hash = b"$2b$%02d$" % cost + b"." * 53
         self._job_ids = count()
         self._futures: dict[int, asyncio.Future[Any]] = {}
@@ -87,8 +91,8 @@ class PasswordHasher:
         self._matches: TokenCache[None] = TokenCache()
         """The cache keys of the passwords that bcrypt has accepted."""
         self._failing_sources: TokenCache[None] = TokenCache()
-        """The sources whose last hash did not match. They do not get the cache, so that a guesser
-        waits for a whole hash even when a guess is right.
+        """The login sources whose last password was wrong. Their logins bypass the cache, so that a
+        guesser waits for a whole hash even when a guess is right.
         """
         self._recent_cache_hits = 0
         """The logins that the cache has served in this event loop iteration. Each counts as a busy
@@ -127,10 +131,13 @@ class PasswordHasher:
         return cast(bool, await self._submit(source, encoded, hashed.decode(), cache_key))
 
     def _cache_key(self, password: bytes, hashed: bytes) -> bytes:
-        """Returns a digest of all that bcrypt's result depends on. A changed password has another
-        hash, so an entry of the cache never needs to be invalidated.
+        """Returns the cache key for a password and the stored hash that it is checked against.
+
+        bcrypt's result depends on nothing else. A changed password has another stored hash, so a
+        cache entry never needs to be invalidated.
         """
-        # Without the length, another hash and password could have the same concatenation.
+        # Prefix the hash with its length. Otherwise a different hash and password could concatenate
+        # to the same bytes, and share a cache entry.
         message = b"%d:%b%b" % (len(hashed), hashed, password)
         return hmac.digest(self._cache_secret, message, "sha256")
 
@@ -191,7 +198,9 @@ class PasswordHasher:
             self._running_jobs.clear()
 
     def _dispatch_jobs(self) -> None:
-        # A lookup without an idle thread would test a guess without paying for a hash.
+        # Look a password up in the cache only while a bcrypt thread is idle, so that a miss starts
+        # a hash at once. Otherwise an attacker could test guesses for free, by abandoning each
+        # login that does not succeed immediately.
         while (
             self._idle_threads > self._recent_cache_hits
             and (self._admin_jobs or len(self._login_jobs))
@@ -225,7 +234,8 @@ class PasswordHasher:
             self._dispatch_jobs()
             return
         job_id, result, *errors = response
-        # The result counts even if its caller has left: a client that has timed out will retry.
+        # Record the result even if the caller has left. A client that has timed out will retry, and
+        # a correct password is then already in the cache.
         job = self._running_jobs.pop(job_id)
         if job.source is not _ADMIN_SOURCE:
             self._record_login(job, is_match=result is True)
@@ -238,7 +248,8 @@ class PasswordHasher:
             future.set_result(result)
 
     def _record_login(self, job: _HashJob, *, is_match: bool) -> None:
-        # Safety: only a password that bcrypt has accepted may be remembered.
+        # Safety: return before caching a password that bcrypt has rejected. A later login with a
+        # cached password succeeds without any further check.
         if not is_match:
             self._failing_sources.add(str(job.source), None)
             self._login_jobs.charge(job.source, _FAILURE_COST_S)

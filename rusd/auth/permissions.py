@@ -44,7 +44,8 @@ class IntervalSet:
 
         Even for a range with no keys, `key` itself must be in the set.
         """
-        if not range_end:  # one key, as in nearly every request
+        # This is the fast path for a single key, which is what nearly every request names.
+        if not range_end:
             position = bisect_right(self._starts, key) - 1
             if position < 0:
                 return False

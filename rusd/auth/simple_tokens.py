@@ -4,8 +4,9 @@ A simple token is a secret of 16 random letters, a dot, and the index of the log
 registered it on all members. Only the client has the secret; the log and the members have its
 SHA-256.
 
-On a standby that lacks its source's current passwords, the secret also has the auth revision at
-which the password was valid. The digest covers that, so the client cannot change it.
+On a standby cluster whose copy of the passwords may be outdated, the secret ends with the auth
+revision at which the password was valid. The SHA-256 covers that revision, so the client cannot
+change it.
 """
 
 import re
@@ -28,12 +29,16 @@ _SECRET_ALPHABET: Final = string.ascii_letters
 _SECRET_LENGTH: Final = 16
 _LOG_INDEX_PATTERN: Final = re.compile(r"[1-9][0-9]{0,19}")
 _TOKEN_BYTES: Final = 500
-"""The approximate memory of a token. When the tokens fill their share of the member's memory, the
-user who has the most loses the least recently used one before it expires. So a client that logs in
-for every request cannot evict the tokens of other users.
+"""The approximate memory that one token takes.
+
+When the tokens fill their share of the member's memory, the least recently used token of the user
+with the most tokens is evicted. So a client that logs in for every request cannot evict the tokens
+of other users.
 """
 _MAX_PURGED_PER_LOGIN: Final = 100
-"""A flood of logins leaves more expired tokens than one event loop iteration can remove."""
+"""How many expired tokens one login removes at most. A flood of logins can leave so many that
+removing them all at once would stall the event loop.
+"""
 
 _RECORD_HEADER: Final = Struct(">32s32s")
 
@@ -95,7 +100,7 @@ class TokenProvider(Protocol):
         """Registers a login's token. `index` is the index of the login's log entry."""
 
     def revoke_user(self, user: str) -> None:
-        """Revokes a user's tokens. JWTs cannot be revoked; they stay valid until they expire."""
+        """Revokes a user's tokens. This does nothing for JWTs, which cannot be revoked."""
 
     def clear(self) -> None:
         """Revokes all tokens that can be revoked."""

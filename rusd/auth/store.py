@@ -121,7 +121,8 @@ class AuthStore:
             if now is None or now.password != user.password:
                 self._invalidated_users.append(name)
         self._roles = {role.name.decode(): role for role in roles}
-        # Safety: cached permissions must not outlive the users and roles that they came from.
+        # Safety: `_mark_changed` clears the permission cache. Otherwise users would keep the
+        # permissions of the roles that were just replaced.
         self._mark_changed()
 
     # Queries.
@@ -268,7 +269,8 @@ class AuthStore:
     def grant_role(self, name: str, role: str) -> RowWrites:
         """Grants a role to a user. Does nothing if the user already has it."""
         user = _copy(self._require_user(name))
-        if role != ROOT:  # the role root can be granted before it exists
+        # The root role can be granted before it has been created. Any other role must exist.
+        if role != ROOT:
             self._require_role(role)
         if role in user.roles:
             return []
@@ -311,8 +313,9 @@ class AuthStore:
             raise errors.InvalidAuthMgmtError
         role = _copy(self._require_role(name))
         same = [each for each in role.keyPermission if _has_same_range(each, permission)]
-        # etcd up to 3.7 compares only with the first permission that has the same key, so a role
-        # that was copied from etcd can have several for this range. None may stay in force.
+        # A role that was copied from etcd can have several permissions for this range, because etcd
+        # up to 3.7 looks for a duplicate only in the first permission with the same key. Change the
+        # type of all of them, or one would keep granting the old access.
         for each in same:
             each.permType = permission.permType
         if not same:

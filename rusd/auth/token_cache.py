@@ -17,7 +17,9 @@ class TokenCache(Generic[T]):
         self._size_bytes = 0
 
     def add(self, token: bytes | str, verified: T) -> None:
-        """Adds a token. It counts twice, because `verified` may copy a user name from it."""
+        """Caches `verified` for a token. The token's length counts twice towards the size limit,
+        because `verified` may hold a copy of the user name in the token.
+        """
         size_bytes = 2 * len(token) + _ENTRY_OVERHEAD_BYTES
         if self._size_bytes + size_bytes > _MAX_BYTES:
             self.clear()

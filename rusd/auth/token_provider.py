@@ -40,7 +40,7 @@ def parse_auth_token_flag(text: str, ttl: int) -> TokenProviderFactory:
 
         return TokenProviderFactory(kind, [], simple)
     if kind == "jwt":
-        # Imported only here: few members need it, and the import takes a tenth of a second.
+        # Imported here because few members use JWTs, and the import takes a tenth of a second.
         from rusd.auth.jwt_tokens import JWT_OPTIONS, JwtTokens
 
         jwt = JwtTokens(options)

@@ -4,13 +4,13 @@ They accept what users give to etcd's official image and to Bitnami's
 (docs/getting-started/container-image.md):
 
 1. The command may be a program on PATH, such as `etcd`, or only flags.
-2. The defaults are etcd's, unless a variable or a volume shows that the service was written for
-   Bitnami's image or for this one. A setting that cannot have its effect is an error if the member
-   would lose data or be less protected without it.
-3. A member that starts as root continues as the owner of the data directory, and so does a command
-   that changes its data.
-4. A restore has the member's directories and checks. It stays root to read its input, and gives the
-   result to the member's user.
+2. The defaults are etcd's, unless a variable or a volume shows that the container was configured
+   for Bitnami's image or for this one. An unsupported setting is an error if ignoring it would lose
+   data or leave the member less protected.
+3. A member that starts as root switches to the user who owns the data directory. So does a command
+   that changes the member's data.
+4. A restore chooses and checks its directories as a member would. It keeps running as root, so that
+   it can read its input, and makes the member's user the owner of the restored files.
 """
 
 import os
@@ -47,13 +47,17 @@ _BITNAMI_SCRIPTS: Final = "/opt/bitnami/scripts/etcd/"
 _BITNAMI_AUTH_VARIABLES: Final = frozenset(
     ("ALLOW_NONE_AUTHENTICATION", "ETCD_ROOT_PASSWORD", "ETCD_ROOT_PASSWORD_FILE")
 )
-"""Bitnami's start script requires one of these, so they identify a service for that image."""
+"""Bitnami's start script requires one of these variables, so each of them shows that the container
+was configured for Bitnami's image.
+"""
 _BITNAMI_RESTORE_VARIABLES: Final = ("ETCD_START_FROM_SNAPSHOT", "ETCD_DISASTER_RECOVERY")
 _DIRECTORY_VARIABLES: Final = ("ETCD_CONFIG_FILE", "ETCD_DATA_DIR", "ETCD_WAL_DIR", "ETCD_NAME")
 
 
 class Volumes(NamedTuple):
-    """The container's directories for data."""
+    """The container's mounted volumes, and the paths at which rusd's and Bitnami's images keep
+    their files.
+    """
 
     mount_points: frozenset[Path]
     """All mount points except the root file system."""
@@ -94,12 +98,15 @@ class Volumes(NamedTuple):
         return self.containing(data_dir.resolve() / "member") is not None
 
     def find_data_dir(self, name: str) -> Path | None:
-        """Returns the default data directory, of any of the images, that has data, or else one that
-        is on a volume. `name` is the member's.
+        """Chooses a data directory among the defaults of etcd's, Bitnami's and rusd's images, for
+        the member called `name`.
 
-        Raises ConfigError if several have data, or if the data misses the volume, and OSError.
+        Returns the directory that has data, or else the first that is on a volume, or else None.
+        Raises ConfigError if several have data, or if the data is on no volume although another of
+        the directories is. Raises OSError.
         """
-        # Before 3.5.7, the working directory of etcd's image was the root.
+        # etcd's default data directory is NAME.etcd in the working directory. Look in / as well,
+        # which was the working directory of etcd's image before 3.5.7.
         official = (each / f"{name}.etcd" for each in (Path.cwd(), self.root))
         own = (self.rusd, *list_directory(self.rusd, "*.etcd"))
         known = dict.fromkeys((self.bitnami, *official, *own))
@@ -157,7 +164,7 @@ def expand_aliases(argv: Sequence[str]) -> list[str]:
     if argv[0].startswith(_BITNAMI_SCRIPTS):
         return ["healthcheck"] if argv[0].endswith("/healthcheck.sh") else list(argv)
     args = [*_ALIASES.get(os.path.basename(argv[0]), ()), *argv[1:]]
-    # A flag such as --data-dir=/etcd also ends in a program's name.
+    # Do not take a flag for a program: the base name of `--data-dir=/etcd` is `etcd` too.
     is_alias = args and not args[0].startswith("-") and os.path.basename(args[0]) in _ALIASES
     return expand_aliases(args) if is_alias else args
 
@@ -176,9 +183,13 @@ def default_variables(
     variables = {}
     is_for_bitnami = _is_for_bitnami(environ)
     if is_for_bitnami and not environ.get("ALLOW_NONE_AUTHENTICATION"):
-        variables["ALLOW_NONE_AUTHENTICATION"] = "no"  # a password may be empty by mistake
+        # Require a root password by default. Otherwise a password variable that is empty by mistake
+        # would start a cluster without authentication.
+        variables["ALLOW_NONE_AUTHENTICATION"] = "no"
     if not flags and exists(volumes.bitnami_config):
-        if environ.get("ETCD_INITIAL_CLUSTER"):  # Bitnami's script writes it into the file
+        # Bitnami's start script copies this variable into the configuration file. rusd does not,
+        # and a member with such a file would ignore the variable, so fail instead.
+        if environ.get("ETCD_INITIAL_CLUSTER"):
             raise ConfigError(
                 f"ETCD_INITIAL_CLUSTER is not supported beside {volumes.bitnami_config}: "
                 "move it into that file, as initial-cluster"
@@ -191,13 +202,16 @@ def default_variables(
         found = volumes.find_data_dir(setting("name") or DEFAULTS.name)
         if found or is_for_bitnami:
             defaults["data-dir"] = str(found or volumes.bitnami)
-    # A service that was written for etcd's image must not expose more than it does there.
+    # Listen on all addresses by default only if the container was configured for Bitnami's or
+    # rusd's image. etcd's image listens only on localhost, and replacing it must not expose the
+    # member to the network.
     is_for_rusd = not flags and volumes.rusd in volumes.mount_points
     if (is_for_bitnami or is_for_rusd) and not setting("join"):
         has_tls = "https:" in setting("advertise-client-urls") or setting("cert-file")
         scheme = "https" if has_tls else "http"
         defaults["listen-client-urls"] = f"{scheme}://0.0.0.0:2379"
-        # As in Bitnami's image. The member would replace localhost with the container's address.
+        # Advertise 127.0.0.1, as Bitnami's image does. A member that listens on 0.0.0.0 would
+        # replace the default advertised URL, localhost, with the container's address.
         defaults["advertise-client-urls"] = f"{scheme}://127.0.0.1:2379"
     return variables | {
         _variable_of(flag): value
@@ -222,10 +236,11 @@ def reject_unsupported_variables(environ: Mapping[str, str]) -> None:
 
 
 def check_persistence(flag: str, directory: Path, volumes: Volumes) -> None:
-    """Raises ConfigError if the directory of `flag` ("data-dir" or "wal-dir") is on no volume,
-    although one was mounted for it.
+    """Raises ConfigError if `directory` is on no volume, although a volume is mounted where one of
+    the images would have put that directory. `flag` is "data-dir" or "wal-dir".
 
-    The images resolve a relative path differently, and Bitnami's ignores ETCD_DATA_DIR.
+    This happens after a change of image, because the images resolve a relative path against
+    different working directories, and Bitnami's ignores ETCD_DATA_DIR.
     """
     known = [each / directory for each in (volumes.root, volumes.bitnami_home, volumes.rusd)]
     if flag == "data-dir":
@@ -240,8 +255,11 @@ def check_persistence(flag: str, directory: Path, volumes: Volumes) -> None:
 
 
 def check_volumes(data_dir: Path, volumes: Volumes) -> None:
-    """Raises OSError if `data_dir` is empty, and its volume or Bitnami's has data of etcd."""
-    from rusd.storage.format_version import reject_overlooked_etcd_data  # not needed by etcdctl
+    """Raises OSError if the member would start empty in `data_dir`, although etcd's data is on the
+    same volume or in Bitnami's data directory.
+    """
+    # Imported here because the image's `etcdctl` command does not need this module.
+    from rusd.storage.format_version import reject_overlooked_etcd_data
 
     for directory in (volumes.containing(data_dir), volumes.bitnami):
         if directory is not None:
@@ -249,17 +267,21 @@ def check_volumes(data_dir: Path, volumes: Volumes) -> None:
 
 
 def member_owner(data_dir: Path, volumes: Volumes) -> tuple[int, int]:
-    """Returns the user and group IDs for a member: those of its data, or of the directory in which
-    that is created. Raises OSError.
+    """Returns the user and group IDs as which a member should run. Raises OSError.
 
-    Bitnami's user takes root's place in a service for that image, unless only root can use the
-    volume or the data, and in a new volume at its path that root has opened to it. Root takes the
-    place of an owner who cannot enter the volume.
+    Normally they are those of the member's data or, if there is none yet, of the closest existing
+    directory. If that owner cannot reach `data_dir` within its volume, the member stays root.
+
+    If root is the owner, Bitnami's user is chosen in two cases. Either the container was configured
+    for Bitnami's image, `data_dir` is outside /var/lib/rusd, and that user can use the volume and
+    the data. Or `data_dir` is Bitnami's data directory, has no data yet, and is writable for that
+    user.
     """
     status = _closest_status(data_dir)
     is_new = not exists(data_dir / "member")
     is_writable = not _is_only_for_root(status, os.W_OK)
-    # The Helm chart sets Bitnami's variables too.
+    # Bitnami's variables do not select Bitnami's user for data under /var/lib/rusd, because rusd's
+    # own Helm chart, which keeps its data there, sets one of those variables too.
     if _is_for_bitnami(os.environ) and not data_dir.is_relative_to(volumes.rusd):
         top = volumes.containing(data_dir) or volumes.root
         is_bitnamis = not _is_only_for_root(top.stat(), os.W_OK if top == data_dir else os.X_OK)
@@ -290,7 +312,9 @@ def become_owner(data_dir: Path) -> None:
             os.setgid(group)
             os.setuid(user)
         except PermissionError as error:
-            # The owner could not read the files that root adds, and Bitnami's etcd is never root.
+            # The process lacks the capabilities to switch users. It must not stay root if another
+            # user's data exists, because that user could not read the files that root adds. It must
+            # not replace Bitnami's user either, because that image never runs etcd as root.
             if exists(data_dir / "member") or (user, group) == _BITNAMI_OWNER:
                 raise ConfigError(
                     f"cannot switch to the owner of {data_dir} without the capabilities SETUID "
@@ -302,7 +326,9 @@ def become_owner(data_dir: Path) -> None:
                 f"the image has switched from root to user {user}:{group} for the data in "
                 f"{data_dir}: give that user access, for example with chown"
             )
-    # Safety: any other directory with this mode is the host's, such as /tmp, and has other users.
+    # Safety: make only the image's own mount points private. They start out world-writable, so that
+    # any user ID can use a new volume. Another world-writable directory, such as the host's /tmp,
+    # has other users, who would be locked out.
     if data_dir in (image.rusd, image.bitnami) and os.getuid() != 0 and exists(data_dir):
         status = data_dir.stat()
         if (status.st_uid, stat.S_IMODE(status.st_mode)) == (os.getuid(), _SHARED_MODE):
@@ -318,10 +344,13 @@ def _prepare_member(args: Sequence[str]) -> Path | None:
     volumes = Volumes.mounted()
     config = _load_member_config(args, os.environ, volumes)
     data_dir = Path(config.data_dir).absolute()
-    # A standby starts empty on purpose, and copies etcd's data through the client API.
+    # A standby cluster starts empty on purpose, and copies etcd's data through the client API. So
+    # it skips the check that rejects an empty data directory next to etcd's files.
     if not config.standby_of:
         check_volumes(data_dir, volumes)
-    # A relative path may only seem deliberate, because the images resolve it differently.
+    # A --data-dir that is on no volume gets a warning instead of an error if it is clearly
+    # deliberate: absolute, or already in use. A new relative path may have been on the volume in
+    # etcd's or Bitnami's image, which can have another working directory.
     is_clear = os.path.isabs(config.data_dir) or has_member_data(data_dir)
     is_explicit = flags.get("data-dir") == config.data_dir and is_clear
     _check_directories(config.data_dir, config.wal_dir, volumes, is_explicit=is_explicit)
@@ -329,20 +358,26 @@ def _prepare_member(args: Sequence[str]) -> Path | None:
 
 
 def _place_restore(data_dir: str, wal_dir: str, name: str) -> tuple[str, str]:
-    """The image's `PLACE_RESTORE`. Without --data-dir, it restores to where a member without flags
-    has its data. It also sets `RESTORE_OWNER`. Raises ConfigError and OSError.
+    """Returns the data and WAL directories for a restore in the container; see `PLACE_RESTORE`.
+
+    Without --data-dir, they are the directories that a member without flags would use. If the
+    process is root, this also sets `RESTORE_OWNER`. Raises ConfigError and OSError.
     """
     volumes = Volumes.mounted()
     if data_dir:
         _check_directories(data_dir, wal_dir, volumes, is_explicit=True)
     else:
-        # The member's other variables may be valid only with its flags.
+        # Load a member's configuration from only the variables that choose its directories. The
+        # other ETCD_* variables may be valid only together with the member's command-line flags,
+        # which this restore command does not know.
         environ = {each: os.environ.get(each, "") for each in _DIRECTORY_VARIABLES}
         if name != DEFAULTS.name:
             environ["ETCD_NAME"] = name
         if _is_for_bitnami(os.environ):
             environ["ALLOW_NONE_AUTHENTICATION"] = "yes"
-        with chdir("."):  # returns from Bitnami's working directory
+        # `_load_member_config` may change to Bitnami's working directory. `chdir(".")` restores the
+        # current one afterwards.
+        with chdir("."):
             config = _load_member_config((), environ, volumes)
             _check_directories(config.data_dir, wal_dir or config.wal_dir, volumes)
             data_dir = os.path.abspath(config.data_dir)
@@ -355,10 +390,13 @@ def _place_restore(data_dir: str, wal_dir: str, name: str) -> tuple[str, str]:
 def _load_member_config(
     args: Sequence[str], environ: MutableMapping[str, str], volumes: Volumes
 ) -> Config:
-    """Adds the image's defaults to `environ`, and changes to the member's working directory."""
+    """Returns the member's configuration, after adding the image's defaults to `environ`. With
+    Bitnami's configuration file, it also changes to Bitnami's working directory.
+    """
     environ.update(default_variables(parse_command_line(args), environ, volumes))
     if environ.get("ETCD_CONFIG_FILE") == str(volumes.bitnami_config):
-        os.chdir(volumes.bitnami_home)  # for the file's relative paths
+        # Relative paths in Bitnami's configuration file refer to that image's working directory.
+        os.chdir(volumes.bitnami_home)
     return load(args, environ)
 
 
@@ -387,7 +425,9 @@ def _is_for_bitnami(environ: Mapping[str, str]) -> bool:
 
 
 def _closest_status(data_dir: Path) -> os.stat_result:
-    """Returns the status of the data, or of the directory in which it is created."""
+    """Returns the `stat` result of the member's data or, if there is none yet, of the closest
+    existing directory above it.
+    """
     paths = (data_dir / "member", data_dir, *data_dir.parents)
     return next(each for each in paths if exists(each)).stat()
 
@@ -433,6 +473,7 @@ def _data_dir_option(args: Sequence[str]) -> Path | None:
 def _is_defrag(args: Sequence[str]) -> bool:
     if args[0] != "ctl":
         return False
-    from rusd.cli.ctl import ctl  # not needed by the server
+    # Imported here so that a starting member does not load the `ctl` commands.
+    from rusd.cli.ctl import ctl
 
     return any("defrag".startswith(name) for name in ctl.command_first(args[1:])[:1])

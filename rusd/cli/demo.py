@@ -64,7 +64,8 @@ def demo() -> None:
         _kubernetes_workload,
         *(partial(_lock_workload, name) for name in _WORKERS),
     ]
-    # The fork server removes this directory when it exits, even if this process is killed.
+    # The fork server, the helper process that starts the members, removes this directory when it
+    # exits. So the backups are cleaned up even if this process is killed.
     archive = fork_server().make_directory("archive")
     # Use production settings (compaction, backups, fsync), so that the console does not open with
     # warnings.

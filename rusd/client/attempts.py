@@ -236,8 +236,9 @@ class AttemptRace(Generic[Call]):
         # expired one.
         if method.path != AUTHENTICATE.path:
             token = await self._transport.token(self._deadline, retry=self._retry)
-        # Safety: a write that is sent to a frozen member has an unknown outcome. So a write uses
-        # only a connection that has responded recently, and otherwise waits for a probe.
+        # Safety: a write that is sent to a hung member times out with an unknown outcome, and
+        # cannot be retried. So a write uses only a connection that has responded recently.
+        # Otherwise it waits until the member responds to a probe request.
         max_silence = _MAX_SILENCE_BEFORE_WRITE_S if self._is_write else inf
         if (connection := pool.acquire(self._next_attempt_at - max_silence)) is None:
             return inf if self._retry or attempts else self._check_first_dial()
@@ -252,8 +253,9 @@ class AttemptRace(Generic[Call]):
         options = self._transport.options
         attempts.append(Attempt(call, connection, token, now))
         self._next_attempt_at = now + _HEDGE_SPACING * (now - attempts[0].sent_at)
-        # Only calls that require a leader get a time at which they are overdue and the member
-        # counts as slow. Others, such as a hash of the database, can take long on a healthy member.
+        # If this call is still open at `_overdue_at`, its member counts as slow, and the client
+        # looks for another one. That applies only to calls that require a leader. Others, such as a
+        # hash of the database, can take long on a healthy member.
         if method.requires_leader:
             self._overdue_at = (
                 self._next_attempt_at + options.keepalive_time + options.keepalive_timeout

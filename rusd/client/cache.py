@@ -195,8 +195,10 @@ class RangeFollower:
         revision = events[-1].revision if events else response.header.revision
         with self._write_lock:
             items, _, size, known = self._state
-            # Skip events that the copy already reflects. `advance_if_unchanged` may have moved the
-            # revision past the events of a key that was created and deleted again.
+            # Skip events up to the local copy's revision, `known`. `advance_if_unchanged` raises
+            # that revision when a read finds the keys unchanged. The events of a key that was
+            # created and deleted before that read can still arrive, and must not bring the key
+            # back.
             changes = {
                 each.key: each.item if each.type is EventType.PUT else None
                 for each in events
@@ -391,16 +393,17 @@ class AsyncCache(CacheReader, AsyncResource):
             self._store._watches.request_progress()
         backoff = Backoff(_PROGRESS_TIMEOUT_S, _MAX_PROGRESS_INTERVAL_S)
         while not await self._wait(
-            # Safety: after a rollback, the same revision may stand for other data. So the revision
-            # counts only while no rollback is suspected.
+            # Safety: if the cluster was restored from a backup, it reuses revision numbers for
+            # different writes. So the cache's revision counts only while no such restore is
+            # suspected (`is_verified`).
             lambda: follower.is_verified and follower.revision >= revision,
             min(next(backoff), deadline - monotonic()),
         ):
             if monotonic() >= deadline:
                 return False
-            # The progress response may never come. Servers drop a progress request while any
-            # watcher on the stream starts at a future revision, as a lock's watcher does in a quiet
-            # cluster. So also confirm the revision with a read, one at a time.
+            # The requested watch progress notification may never come. Servers drop the request
+            # while any watcher on the stream starts at a future revision, as a lock's watcher does
+            # in a quiet cluster. So also confirm the revision with a read, unless one is running.
             if self._is_reading.acquire(blocking=False):
                 runtime = follower.transport.runtime
                 runtime.spawn(self._read_progress(), "cache progress", self._finish_reading)

@@ -82,7 +82,8 @@ def _before_fork() -> None:
     _changed.block_until(lambda: os.getpid() not in dict(_blocking), _PAUSE_TIMEOUT_S)
     for reference in _channels[os.getpid()].copy():
         if (channel := reference()) is not None:
-            # grpcio raises ValueError if the channel was just closed. It then needs no pause.
+            # Block the channel's polling thread until the fork is done. grpcio raises ValueError if
+            # the channel was just closed, and then there is nothing to block.
             with suppress(ValueError):
                 _pause(channel, deadline)
 

@@ -254,8 +254,9 @@ class AsyncLock:
             else:
                 session = SessionShare(store, self._shared_session, self._prefix)
             if item := await self._contend(session, deadline):
-                # The caller released the lock inside its `with` block, and has now acquired it
-                # again. The end of that block must release this new acquisition.
+                # If the caller released the lock inside its `with` block, it is now acquiring it
+                # again within that block. Mark the new acquisition so that the block's end releases
+                # it.
                 if caller in self._released_early:
                     self._released_early.discard(caller)
                     is_block = True

@@ -227,8 +227,8 @@ class ConnectionPool:
         if current is None or current.is_slow or not current.has_leader:
             return -inf
         timeout = options.keepalive_timeout
-        # A write is waiting for this probe, so cap the time before other members are tried at the
-        # dial timeout.
+        # `needs_probe` means that a write is held back until this member responds to a probe
+        # request. Wait at most the dial timeout for that response before trying other members.
         if current.needs_probe:
             timeout = min(timeout, options.dial_timeout)
         return max(current.probed_at, current.checked_at) + current.round_trip_s + timeout
@@ -396,8 +396,9 @@ class ConnectionPool:
             previous = self.current
             if self.closed or not self._needs_replacement():
                 return
-            # Switch to a member without a leader only if the current member does not respond at
-            # all. A member without a leader can still serve some calls, such as serializable reads.
+            # Switch to a member that has no leader only if the current member does not respond at
+            # all. Such a member is better than none, because it still serves some calls, such as
+            # serializable reads.
             if previous is not None and not (connection.has_leader or previous.is_unresponsive):
                 return
             self.current = connection

@@ -200,8 +200,9 @@ def iterate(source: AsyncGenerator[T, None], *, isolated: bool = True) -> Genera
     except StopAsyncIteration:
         return
     finally:
-        # `aclose` raises RuntimeError if a worker is still unwinding an interrupted step of the
-        # generator. That unwinding closes the generator anyway.
+        # After an interruption such as Ctrl-C, a worker thread may still be running the generator,
+        # and `aclose` then raises RuntimeError. Ignore that: the worker's step has been cancelled,
+        # which closes the generator anyway.
         with suppress(RuntimeError):
             run_isolated(source.aclose)
 
@@ -451,7 +452,8 @@ class ThreadRuntime:
             if not threads.submit(main):
                 raise RuntimeError("the interpreter is shutting down")
         except RuntimeError as cause:
-            # `Thread.start` also raises RuntimeError if the process is at its limit of threads.
+            # No thread can run `work`: the interpreter is shutting down, or `Thread.start` has hit
+            # the process's thread limit. Discard the work, and report that through `abort`.
             self._running.discard(work)
             work.close()
             abort(cause)

@@ -76,8 +76,9 @@ class AsyncRegistration(AsyncResource):
         failures = 0
         while True:
             await session.wait_lost()
-            # The lost session's lease is left to expire and is not revoked. That way the instance's
-            # key can stay in place until the new lease takes it over.
+            # Register again with a new session, but do not revoke the lost session's lease. That
+            # would delete the service instance's key, which can otherwise stay in place until the
+            # new registration attaches it to the new lease.
             failures += 1
             await transport.back_off(failures)
             if self._is_closed or transport.closed:

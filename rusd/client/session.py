@@ -103,8 +103,8 @@ class AsyncSession(AsyncResource):
         return 0.0
 
     def _time_left(self) -> float:
-        # Safety: the margin makes the holder learn of the loss before the server can expire the
-        # lease.
+        # Safety: treat the session as lost slightly before its TTL ends. The holder of a lock then
+        # learns of the loss before the server can expire the lease and pass the lock on.
         return self._renewed_at + self._ttl * (1 - SAFETY_MARGIN_TTL_FRACTION) - now()
 
     @property
@@ -212,9 +212,9 @@ class AsyncSession(AsyncResource):
                 deadline - monotonic(),
                 on_attempt=lambda _: sent_at.append(now()),
             )
-            # Validity counts from the first attempt, so retries during a failover may have used up
-            # much of it. If half of the TTL is gone, grant another lease. The abandoned lease has
-            # no keys, and expires.
+            # The client counts the TTL from when it sent the first attempt, so retries during a
+            # failover may have used up much of it. If half of the TTL is gone, grant another lease.
+            # The abandoned lease has no keys, and expires.
             if now() - sent_at[0] < lease.TTL / 2:
                 break
             sent_at.clear()
@@ -356,7 +356,9 @@ class SessionShare(AsyncSession):
                 released.discard(key)
                 return
         cleanup = self.parent._delete_released_keys(_FIRST_CLEANUP_DELAY_S)
-        # The cleanup needs no abort handler, because each renewal of the parent repeats it.
+        # The key may still exist, or a delayed write may create it again, so delete it in the
+        # background. That task needs no handler for its own cancellation (None), because the parent
+        # session repeats the cleanup after each lease renewal.
         self._transport.runtime.spawn(cleanup, "cleanup", None)
 
     def _abandon(self, error: ClientError) -> None:

@@ -251,16 +251,17 @@ class Store:
         """
         step = 10 ** max(len(str(ttl)) - 2, 0)
         rounded = ttl + -ttl % step
-        # The lease ID also depends on the current period, which is no longer than the TTL. A lease
-        # thus outlives the period of its grant, and an expired ID is not granted again. Otherwise a
-        # repeated revocation of the old lease by etcd's leader could hit the new one.
+        # The lease ID is hashed from the key and the current time window (`period`), which is no
+        # longer than the TTL. A lease thus outlives its window, and an expired ID is not granted
+        # again. Otherwise etcd's leader could repeat its revocation of the expired lease, and so
+        # revoke the new lease with the same ID.
         period = wall_time() // (rounded - step + 1)
         for index, seconds in enumerate((ttl, rounded)):
             digest = sha256(b"%d %d %d %b" % (index, rounded, period, key)).digest()
             lease = int.from_bytes(digest[:8]) >> 1
             granted = await self._renew_or_grant(lease, seconds, deadline)
-            # Safety: the lease may already have existed with another TTL. A shorter one would
-            # delete the key early.
+            # Safety: a lease with this ID may already have existed with another TTL. Use it only if
+            # its TTL fits, because a shorter one would delete the key early.
             if ttl <= granted <= max(rounded, _DEFAULT_MIN_TTL_S):
                 return lease
         return (await self.grant_lease(ttl, timeout=deadline - monotonic())).id

@@ -104,8 +104,9 @@ class _Worker(threading.Thread):
             self._changed.notify()
 
     def run(self) -> None:
-        # A new thread can inherit its creator's context variables. Clear the current operation, or
-        # cancelling the creator's operation would also cancel this worker's tasks.
+        # A new thread can inherit its creator's context variables, including `_operation`, the
+        # client call that the creator is running. Clear it, or interrupting that call would also
+        # cancel this worker's unrelated tasks.
         _operation.set(None)
         idle = _idle_workers[os.getpid()]
         while (work := self._inbox.popleft()) is not None:
@@ -196,7 +197,8 @@ def cancellable(wake: Callable[[], None]) -> Iterator[None]:
     finally:
         operation.wake = None
         if operation.is_cancelled:
-            # Deliver the cancellation only once, because the operation's cleanup may wait again.
+            # Clear the flag, so that `_Cancelled` is raised only once. The cancelled operation's
+            # cleanup may have to wait again, and must not be cancelled too.
             operation.is_cancelled = False
             raise _Cancelled
 
@@ -235,8 +237,9 @@ def call_isolated(work: Callable[[], T], undo: Callable[[T], object] | None = No
         while not operation.changed.block_until(lambda: operation.is_done, _SIGNAL_POLL_INTERVAL_S):
             pass
     except BaseException:
-        # A signal handler has raised, perhaps inside the first `submit`. Submit again, because an
-        # operation that releases a lock must still run. `run_once` prevents a second run.
+        # A signal handler has raised, as on Ctrl-C, perhaps before `submit` had handed the
+        # operation to a worker thread. Submit it again, because an operation that releases a lock
+        # must still run. `run_once` prevents a second run.
         submit(run_once)
         finished = threading.Lock()
         finished.acquire()

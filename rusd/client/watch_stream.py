@@ -264,8 +264,9 @@ class WatchMultiplexer:
             raise
         error = subscription.error
         is_cancelled = isinstance(error, TaskAbortedError) and error.is_cancellation
-        # Code that runs just after the application cancelled all tasks can subscribe to the
-        # cancelled stream, which fails the new watch too. Subscribe again, on a new stream.
+        # If the application has just cancelled all asyncio tasks, that included the task of the
+        # shared watch stream. A watch that joined the stream before it ended fails with it,
+        # although nothing cancelled this caller. Subscribe again, on a new stream.
         if is_cancelled and not subscription.is_established:
             return await self.subscribe(request, deadline - monotonic(), is_raw=is_raw)
         return subscription
@@ -409,8 +410,9 @@ class WatchMultiplexer:
             return []
         subscription = watcher.subscription
         if subscription.is_paused or subscription not in self._subscriptions:
-            # These events are dropped, so forget the watcher. Delivering its later events would
-            # leave a gap in the watch.
+            # The watch was removed, or is paused because its buffer is full, so these events are
+            # dropped. Forget this stream's watcher too: if its later events were delivered, the
+            # consumer would silently miss the dropped ones.
             del reader.watchers[response.watch_id]
             return []
         self._on_events(subscription, response, size)
@@ -437,8 +439,9 @@ class WatchMultiplexer:
         if not subscription.request.start_revision:
             subscription.request.start_revision = response.header.revision + 1
             subscription.first_revision = subscription.request.start_revision
-        # Record a revision that the cluster has reached, for rollback detection. `etcd grpc-proxy`
-        # can echo the requested start revision in the header, which proves nothing.
+        # Record a revision that the cluster has reached, to detect later whether a restore has
+        # taken the cluster back before it. Skip a header revision that may only be `etcd
+        # grpc-proxy` echoing the requested start revision, which the cluster need not have reached.
         start = subscription.request.start_revision
         revision = response.header.revision
         if not subscription.is_established and not (self._is_proxied and revision == start):
@@ -475,12 +478,13 @@ class WatchMultiplexer:
         self._pending_progress_requests = max(self._pending_progress_requests - 1, 0)
         changed = []
         for watcher in list(self._watchers.values()):
-            # In etcd, a watcher's confirmation can overtake the response to an earlier progress
-            # request. Such a response says nothing about the new watcher, and its revision is no
-            # newer than the one at which the watcher was created.
+            # In etcd, the response that confirms a new watcher can overtake the response to a
+            # progress request that was sent before the watcher existed. Such a progress response is
+            # recognized by its revision, which is no newer than that of the watcher's creation.
             if (
-                # Safety: advancing on a response to an earlier progress request would skip events
-                # that this watcher has yet to receive.
+                # Safety: ignore the response to a progress request from before this watcher
+                # existed. The watcher may still have older events to receive, and resuming the
+                # watch from the response's revision would skip them.
                 watcher.follows_progress_request
                 and response.header.revision <= watcher.created_at_revision
             ):
@@ -519,9 +523,9 @@ class WatchMultiplexer:
             subscription.buffered_bytes -= buffer.pop().size
         buffer.append(_BufferedResponse(response, size))
         subscription.buffered_bytes += size
-        # Safety: when the buffer is full, pause only this watch, by cancelling its watcher.
-        # Blocking the shared stream instead would stall the client's other watches, and so its
-        # locks.
+        # Safety: when the buffer is full, cancel this watch's server-side watcher until the
+        # consumer has caught up. Not reading the shared stream instead would stall the client's
+        # other watches, including those with which its locks wait.
         if subscription.buffered_bytes > MAX_BUFFER_BYTES:
             subscription.is_paused = True
             self._detach_watcher(subscription)
@@ -691,10 +695,12 @@ class WatchMultiplexer:
             return has_moved and age >= len(self._replaced_streams) * _REPLACEMENT_INTERVAL_S
 
         while not await reader.finished.wait_for(is_obsolete, interval):
-            # Restart the pool's monitor, in case its thread could not be started earlier.
+            # Make sure that the connection pool's monitor, which detects a dead member, is running.
+            # An earlier attempt to start its thread may have failed.
             pool.ensure_monitored()
-            # The new connection is getting responses, so the link is not congested. The replaced
-            # streams, which were kept in case they deliver first, are no longer needed.
+            # After a failover, the previous watch streams stay open, because on a congested link
+            # they may deliver events before the new stream does. Cancel them once the new
+            # connection is getting responses.
             if connection.responded_at > reader.opened_at + interval:
                 self._cancel_replaced_streams(keep=0)
 
@@ -785,8 +791,9 @@ class WatchMultiplexer:
                 return subscription.verify_state is None or await subscription.verify_state(timeout)
             except ClientError as error:
                 if not transport.is_temporary(error):
-                    # A permanent error is no evidence of a rollback, so the history counts as
-                    # intact. If a permission is missing, the server rejects the watcher itself too.
+                    # A permanent error does not show that the cluster was restored from a backup,
+                    # so the history counts as intact. If the error is a missing permission, the
+                    # server rejects the watch itself too.
                     break
             failures += 1
             await transport.back_off(failures)
@@ -816,8 +823,9 @@ class WatchMultiplexer:
                     self._send_progress_request()
                 keys = (each.request.key for each in self._subscriptions if each.checkpoint)
                 key = next(keys, None) if self._is_proxied else None
-            # `etcd grpc-proxy` keeps the stream open across a restore, so poll with a read. The
-            # transport starts a rollback check if the read's revision has gone backwards.
+            # `etcd grpc-proxy` keeps the watch stream open while the cluster is restored from a
+            # backup, so the restore would go unnoticed. Poll with a read: if its revision has gone
+            # backwards, the transport checks whether the watches' history still exists.
             if key is not None:
                 with suppress(ClientError):
                     await self.transport.call(RANGE, rpc.RangeRequest(key=key, count_only=True))

@@ -226,8 +226,9 @@ def _read_file(path: str) -> tuple[dict[str, object], list[str]]:
             except ValueError as error:
                 reason = f'invalid "{text}" for {name}: {error}'
                 raise ConfigError(f"--config-file: {path}: {reason}") from None
-    # In the configuration file, a validity of 0 selects the default. Only as a flag or an
-    # environment variable is 0 kept, and then it is an error when a certificate is generated.
+    # In the configuration file, a certificate validity of 0 selects the default, so drop the value.
+    # A 0 from a flag or an environment variable is kept, and is an error when a certificate is
+    # generated.
     if values.get("self-signed-cert-validity") == 0:
         del values["self-signed-cert-validity"]
     has_discovery = values.keys() & {"discovery-srv", "discovery-endpoints"}

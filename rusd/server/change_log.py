@@ -61,8 +61,8 @@ def log_administrative_changes(applier: Applier, log: Logger) -> None:
         if identity is not None and identity.user:
             fields["changed_by"] = identity.user
         for name, value in fields.items():
-            # Truncate texts that a client chose, such as a user name. The log sink drops a line
-            # that is larger than its backlog, and the change would go unrecorded.
+            # Truncate texts that a client chose, such as a user name. The logger drops a line that
+            # does not fit into its buffer, so a huge name would let the change go unrecorded.
             if isinstance(value, str):
                 fields[name] = value[:MAX_FIELD_BYTES]
         log.info(message, **fields, index=applier.keyspace.consistent_index.log_index + 1)

@@ -178,8 +178,9 @@ class Consensus:
 
     def _wants_snapshot(self, message: Message) -> bool:
         is_vetoed = any(veto() for veto in self.snapshot_vetoes)
-        # Safety: while members disagree about their data, a snapshot could overwrite the correct
-        # copy with the wrong one. The summary checker vetoes snapshots during that time.
+        # Safety: neither send nor accept a snapshot while a connected voter's data differs from
+        # this member's, which is what `is_vetoed` means. The snapshot could overwrite the correct
+        # data with the wrong data.
         return not is_vetoed and self.replica.wants_snapshot(message)
 
     def _create_write_path(

@@ -21,8 +21,9 @@ def check_role(config: Config, role: StandbyState) -> None:
             "by this member's data, the cluster is a standby or is finishing its promotion, but the"
             " standby extension is off. Add standby to --extensions, and start the member again"
         )
-    # Safety: a cluster that has data and was never a standby must not become one. That includes
-    # every restored backup, which cannot know whether a switchover happened after it was taken.
+    # Safety: a cluster that has data and was never a standby must not become one, because a standby
+    # holds only what it has copied from its source. That includes every restored backup, which
+    # cannot show whether primary and standby swapped roles after the backup was taken.
     if config.standby_of and not (role.state.version or role.is_pristine):
         raise BootstrapError(
             "--standby-of: this cluster already has data, its own or from a restore, which was left"
@@ -46,8 +47,9 @@ def guard_role(config: Config, role: StandbyState, fail: Callable[[Exception], N
             fail(error)
 
     if "standby" not in config.extensions:
-        # Safety: a check at startup is not enough, because the cluster can become a standby while
-        # this member runs.
+        # Safety: without the standby extension, this member cannot copy from the source cluster, so
+        # it must stop if its cluster is a standby. The cluster can become one while the member
+        # runs, so check on every role change, not only at startup.
         role.on_change.append(check)
         check()
 

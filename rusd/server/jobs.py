@@ -333,8 +333,9 @@ class BackgroundJobs:
             consensus.leadership,
             self.disk_stall_monitor,
             self.scrubber,
-            # With --unsafe-no-fsync there are no periodic flushes. A flush is durable and the WAL
-            # is not, so a power loss would leave the backend ahead of the WAL.
+            # With --unsafe-no-fsync, RocksDB is not flushed periodically. A flush is durable and
+            # the unsynced WAL is not, so after a power loss the database would have applied entries
+            # that the WAL has lost.
             *(() if config.unsafe_no_fsync else (self.flusher,)),
             *(() if self._auto_compactor is None else (self._auto_compactor,)),
             create_prefix_quota_counter(consensus.proposer, consensus.replica, storage.keyspace),

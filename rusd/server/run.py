@@ -83,16 +83,17 @@ def run(
         limit_memory(config.memory_limit)
         _log_start(config, log)
         _import_optional_modules(config)
-        # The log was opened before this point, so the restrictive umask does not apply to it.
-        # Monitoring may read the log as another user.
+        # `private_files` sets the umask to 077. The log was opened earlier on purpose, so that
+        # monitoring can read it as another user.
         with private_files():
             _claim_directories(config, log)
             outcome: int | RestartRequest = RestartRequest()
             while isinstance(outcome, RestartRequest):
                 _adopt_etcd_data(config, log)
                 outcome = _run_once(config, log, extension_types, on_ready, outcome, environment)
-                # RocksDB closes only when the last reference to it is freed. Collect the previous
-                # run's objects, including frozen ones, before the database is reopened.
+                # The member is about to be opened again without the process exiting, but RocksDB
+                # closes only when the last reference to it is freed. So collect the previous run's
+                # objects first, including those that `gc.freeze` has exempted.
                 if isinstance(outcome, RestartRequest):
                     gc.unfreeze()
                     gc.collect()
@@ -177,7 +178,8 @@ def _import_optional_modules(config: Config) -> None:
 
     By that time, an upgrade may have replaced their files with those of another version.
     """
-    # Joining and discovery use the client again if the running member loses its data.
+    # --join and discovery contact the cluster through rusd's client. They can run again long after
+    # startup, if the member loses its data, so load the client now.
     if config.join or config.uses_discovery:
         configure_grpc()
         import_module("rusd.client.api")
@@ -345,8 +347,8 @@ async def _serve_clients(
         await asyncio.wait((ready, stopped), return_when=asyncio.FIRST_COMPLETED)
         if stopped.done():
             return
-        # A diverged member does not exit. Its listeners stay open, so that clients get an error
-        # that explains why it does not serve.
+        # A member whose Raft log conflicts with the cluster's (DivergedError) does not exit. Its
+        # listeners stay open, so that clients get an error that explains why it does not serve.
         with suppress(DivergedError):
             ready.result()
         # A learner rejects most calls, so it reports readiness only after its promotion.
@@ -355,8 +357,9 @@ async def _serve_clients(
             await asyncio.wait((ready, stopped), return_when=asyncio.FIRST_COMPLETED)
             if stopped.done():
                 return
-        # A standby reports readiness only once it has a copy of its source's data. Its listeners
-        # are already open, so that it can report the progress of the copy.
+        # A member of a standby cluster reports readiness only once it has a copy of the source
+        # cluster's data. Its listeners are already open, so that it can report the progress of the
+        # copy.
         if member.storage.role.is_standby:
             ready = asyncio.create_task(member.wait_for_first_copy())
             await asyncio.wait((ready, stopped), return_when=asyncio.FIRST_COMPLETED)

@@ -212,8 +212,9 @@ class Services:
             dispatcher,
             self._config.election_timeout,
         )
-        # Safety: with a root password, reject calls until auth is enabled. If the member needs an
-        # operator, its client listeners open before `wait_until_ready` has enabled auth.
+        # Safety: if a root password is configured, reject calls until the member has enabled auth
+        # with it. A member that cannot start without an operator's help opens its client listeners
+        # before that, and would otherwise be open to every client.
         self._admission.require_auth(required=bool(self._config.root_password))
 
     def _core_rpcs(self, storage: Storage, consensus: Consensus) -> list[Rpc]:

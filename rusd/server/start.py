@@ -92,4 +92,5 @@ def _has_data(config: Config) -> bool:
     try:
         return has_member_data(Path(config.data_dir))
     except OSError:
-        return False  # opening the member reports the error
+        # The data directory is unreadable. `Member.open` runs into the same error, and reports it.
+        return False

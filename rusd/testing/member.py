@@ -128,8 +128,9 @@ class Member(MemberProcess):
         return [
             *self._identity_flags(),
             *("--initial-cluster-state", self.initial_cluster_state),
-            # With this flag, a single member starts without waiting to be contacted by an existing
-            # cluster. A test's ports are new, so no such cluster can exist.
+            # By default, a new single-member cluster first waits in case an existing cluster
+            # contacts it as one of its members. This flag skips the wait: a test's ports are new,
+            # so no such cluster can exist.
             *(() if "," in self.initial_cluster else ("--initial-cluster-bootstrap=quorum",)),
             *(() if self.fsync else ("--unsafe-no-fsync",)),
             *self.flags,

@@ -114,8 +114,8 @@ def health(session: CommandSession, args: tuple[str, ...], cluster: bool) -> Non
     if session.printer.name == "table" and any(row["took"] for row in rows):
         from rusd.cli.ctl.archive_status import fetch_archive_status
 
-        # The archive's status is optional here. etcd rejects the request, because it has no
-        # archive.
+        # Also show the status of the continuous backup (the archive), if it is available. An etcd
+        # server has no such feature and rejects the request, which is not a health problem.
         with suppress(CtlRequestError):
             if (archive := fetch_archive_status(session)) is not None:
                 click.echo(f"archive {archive.summary()}\n", nl=False)
@@ -131,7 +131,8 @@ def _check_health(client: CtlClient) -> tuple[float, str]:
     try:
         client.call(RANGE, rpc.RangeRequest(key=b"health"))
     except CtlRequestError as error:
-        # "Permission denied" counts as healthy, because it also proves that there is a quorum.
+        # As in etcdctl, "permission denied" counts as healthy. A member checks the permission of a
+        # linearizable read only after a quorum has confirmed the read.
         if error.text != _PERMISSION_DENIED_ERROR:
             return time.monotonic() - started_at, error.text
     took = time.monotonic() - started_at

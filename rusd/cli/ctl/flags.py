@@ -151,7 +151,8 @@ def _parse_long_flag(
     name, equals, value = arg.partition("=")
     flag = known.get(name)
     if flag is None:
-        # Without the dashes, which would make all flags look alike.
+        # Search for a similar flag name without the leading dashes. All flags share those, so they
+        # would make unrelated names look similar.
         names = (each[2:] for each in known if each.startswith("--"))
         raise CommandError(f"unknown flag: {name}{suggest_similar(name[2:], names, '--')}")
     return flag, value if equals else _take_value(flag, remaining, name)

@@ -325,9 +325,9 @@ def fetch_diff(
             except CtlRequestError as error:
                 if not is_history_unavailable(error):
                     raise
-                # The member cannot resolve this time. For the start of the diff, still try the Diff
-                # RPC, which accepts a time before the first write. The end has no such fallback, so
-                # the diff must come from the archive.
+                # The member has no revision for this time. If it is the start of the diff, still
+                # try the Diff RPC, which accepts a time before the first write. For the end there
+                # is no such fallback, so compute the diff from the backup archive.
                 if point is request.after:
                     yield from diff_from_archive(client, prefix, before, after)
                     return

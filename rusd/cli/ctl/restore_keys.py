@@ -152,7 +152,8 @@ def _restore_op(difference: pb.Change) -> KeyRestoreOp:
         key=key,
         target=rpc.Compare.MOD,
         result=rpc.Compare.EQUAL,
-        # For a key that does not exist now, this is 0, which requires that it is still absent.
+        # Write only if the key has not changed since it was read. For a key that did not exist
+        # then, the mod revision is 0, which requires that the key is still absent.
         mod_revision=difference.before.mod_revision,
     )
     if not difference.HasField("after"):

@@ -71,8 +71,8 @@ def _fence(session: CommandSession) -> None:
     The member responds once it has applied the fence, so its next snapshot has every acknowledged
     write, even if it was lagging.
     """
-    # Print the warning before the call, because a call that fails may still have fenced the
-    # cluster.
+    # Warn that the cluster will reject all writes (be fenced) before raising the alarm that does
+    # so. A call that fails, for example with a timeout, may still have raised the alarm.
     click.echo(
         "Fencing the cluster. It stays fenced if this command fails; see"
         " docs/migration/with-snapshot.md#return-to-etcd.",
@@ -109,7 +109,7 @@ def save(session: CommandSession, args: tuple[str, ...], fence: bool) -> None:
 
     def responses() -> Iterator[SnapshotResponse]:
         # This generator starts only after `download` has opened the file. So an unwritable path
-        # fails before the cluster is fenced.
+        # fails before --fence has made the cluster reject all writes.
         if fence:
             _fence(session)
         yield from session.client.stream(SNAPSHOT, SnapshotRequest(), timeout_s)
@@ -122,7 +122,8 @@ def save(session: CommandSession, args: tuple[str, ...], fence: bool) -> None:
         except (CtlRequestError, DigestError, OSError) as error:
             raise CommandError(str(error), ExitCode.INTERRUPTED) from None
         except CommandError as error:
-            # The login failed. `snapshot save` gives that the same exit code as a failed download.
+            # BAD_CONNECTION means that the login failed. Report that with the same exit code as a
+            # failed download.
             if error.exit_code == ExitCode.BAD_CONNECTION:
                 raise CommandError(error.message, ExitCode.INTERRUPTED) from None
             raise

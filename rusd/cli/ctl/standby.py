@@ -178,8 +178,8 @@ def promote(
     if _confirm_plan(_call(session, PROMOTE, request), dry_run, yes):
         request.dry_run = False
         if not force:
-            # Print the advice before the promotion starts, so that the operator has it even if a
-            # signal or a lost connection ends this command.
+            # Say how to resume or abort an interrupted promotion before starting it. A signal or a
+            # lost connection could end this command while the promotion continues.
             click.echo(_INTERRUPTION_ADVICE, err=True)
         click.echo(_call(session, PROMOTE, request).result)
 
@@ -197,7 +197,8 @@ def follow(session: CommandSession, args: tuple[str, ...]) -> None:
 
     The cluster at the URLs must have the same data at this standby's revision.
     """
-    # Reject an empty URL in the list, because it would mean localhost.
+    # Reject an empty URL in the list, as after a trailing comma. The standby would take it for
+    # localhost.
     if len(args) != 1 or "" in args[0].split(","):
         raise bad_arguments_error("standby follow expects the other cluster's client URLs")
     remote = pb.Remote(endpoints=args[0].split(","))

@@ -101,8 +101,9 @@ def scale(
     except scaling.ScalingError as error:
         is_unreachable = isinstance(error, scaling.ClusterUnreachableError)
         is_listening = is_unreachable and any(map(_accepts_connections, options.endpoints))
-        # Without --current-replicas, this is the chart's first installation. A server that already
-        # listens behind the Service was therefore installed by something else.
+        # Without --current-replicas, the Helm chart is being installed for the first time. A server
+        # that already listens behind its Kubernetes Service was therefore installed by something
+        # else.
         if is_listening and not current_replicas:
             raise CommandError(
                 "the Service has a server that this chart did not install, and that cannot be "
