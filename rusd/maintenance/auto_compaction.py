@@ -77,7 +77,8 @@ class PeriodicPolicy:
         return target
 
     def max_compactable_revision(self, now: float, _revision: int) -> int:
-        # Safety: revisions within the retention period are never compacted.
+        # Safety: return only a revision that was already current one retention period ago, because
+        # clients rely on the history within that period.
         older = [revision for at, revision in self._revision_samples if at <= now - self._period_s]
         return older[-1] if older else 0
 
@@ -159,7 +160,8 @@ class AutoCompactor:
         """
         now = self._loop.time()
         keyspace = self._keyspace
-        # Even an exceeded quota does not shorten the retention.
+        # The database is near or over its space quota, but even then the compaction must keep the
+        # history that the configured retention promises to clients.
         target = self._policy.max_compactable_revision(now, keyspace.revision)
         if target > keyspace.compacted_revision and not self._is_proposal_in_flight:
             self._propose(now, target)

@@ -292,14 +292,15 @@ def _check_alarms(
                 if not can_commit:
                     remedy = f"Free disk space if it is low. {_QUORUM_FIRST_ADVICE}"
                 elif not fences:
-                    # Give this advice only without a fence, because `etcdctl alarm disarm` disarms
-                    # all alarms, including the fence.
+                    # A fence is an alarm that stops this cluster's writes so that another can take
+                    # over. `etcdctl alarm disarm` would clear it too, so advise that command only
+                    # if there is no fence.
                     remedy += ". If the alarm remains, run `etcdctl alarm disarm`"
             elif alarm.alarm == CORRUPT:
                 message = "writes are rejected because the members' data differs (alarm CORRUPT)"
-                # A member whose Raft log has diverged raises the CORRUPT alarm too. Advise
-                # replacing its data only if a history conflict is ruled out and a quorum agrees on
-                # the good copy.
+                # CORRUPT is also raised if the members' Raft logs have diverged, and the member
+                # that it names may then have the only copy of some writes. So advise replacing its
+                # data only if divergence is ruled out and a quorum agrees on the good copy.
                 remedy = (
                     "Save a snapshot of each member. Then move this member's data elsewhere, and "
                     "start it with an empty data directory"

@@ -122,9 +122,9 @@ class Compactor:
         revision = self._keyspace.compacted_revision
         deadline = self._loop.time() + _MAX_WATCHER_WAIT_S
         while self._watchers.needs_events_up_to(revision):
-            # After the deadline, stop waiting for watchers that have fallen behind. A broadcast to
-            # the synced watchers is always awaited, because it still reads the rows to be deleted,
-            # and no client can stall it.
+            # After the deadline, stop waiting for watchers that have fallen behind. But always wait
+            # until the events up to `revision` have been sent to the synced watchers: sending them
+            # reads the rows that this compaction deletes, and no client can stall it.
             if self._loop.time() > deadline and self._watchers.synced_revision >= revision:
                 break
             yield _WATCHER_POLL_INTERVAL_S

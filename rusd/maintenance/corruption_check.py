@@ -159,12 +159,14 @@ class CorruptionChecker:
         if not self._replica.is_ready_leader or self._membership.is_single_member:
             return False
         if not self._role.has_complete_copy:
-            # While a standby copies its source, members may have different parts of the current
-            # revision, so their hashes could differ without any corruption.
+            # While a standby cluster installs a snapshot of its source, its members may have
+            # applied different parts of the current revision, so their hashes could differ without
+            # any corruption.
             return False
         if (UNKNOWN_MEMBER_ID, CORRUPT) in self._alarms.active():
-            # An earlier check found no quorum that agrees. Do not blame a member now: a quorum that
-            # has formed since may include a copy of the corrupt member.
+            # An earlier check found differing hashes, and no quorum that agreed on one. Do not
+            # blame a member now: another member may since have received a snapshot from the corrupt
+            # one, and the two could outvote the intact member.
             return False
         own = await self._local_hash(revision)
         hashes = await self._peer_hashes(own)
@@ -245,8 +247,8 @@ class CorruptionChecker:
         while keyspace.physically_compacted_revision != keyspace.compacted_revision:
             await self._wait_for_compactor()
         history = await run_steps(hash_history(keyspace, revision))
-        # Also hash the current keys. Range reads return a small value from a second copy, which the
-        # hash of the history does not cover.
+        # Also hash the current keys. The backend keeps a second copy of each small current value,
+        # from which range reads are served, and the hash of the history does not cover that copy.
         keys = await run_steps(hash_keys(keyspace, history.revision))
         return history._replace(hash=history.hash ^ keys.hash)
 

@@ -246,8 +246,9 @@ def check_links(
     disconnected = []
     for id_, member in membership.members.items():
         if peers.active_since(id_) is None:
-            # A missing connection makes the check incomplete only if the link monitor tracks that
-            # link: one between voters, or from a learner to the leader.
+            # A link without a connection cannot be measured, so the check is reported as
+            # incomplete. That applies only to the links that are monitored: those between voters,
+            # and from a learner to the leader.
             if id_ in round_trips_s or links.is_stalled(id_):
                 disconnected.append(display_name(member))
         elif links.is_stalled(id_):
@@ -273,7 +274,8 @@ def check_links(
 
 def check_peer_auth(config: Config, auth: AuthStore) -> Iterator[Finding]:
     """Reports peer listeners through which client authentication can be bypassed."""
-    # A trusted CA file implies certificate authentication, as in etcd.
+    # If clients need not authenticate, there is nothing to bypass. As in etcd, a trusted CA file
+    # alone turns on client certificate authentication.
     if not (auth.enabled or config.client_cert_auth or config.trusted_ca_file):
         return
     verifies_peers = config.peer_client_cert_auth or bool(config.peer_trusted_ca_file)

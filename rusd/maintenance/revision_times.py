@@ -92,7 +92,8 @@ class RevisionTimeIndex:
         offset_s = self._clock_offset_s
         if not before - _MAX_CLOCK_STEP_S <= unix_time - offset_s <= after + _MAX_CLOCK_STEP_S:
             self._clock_offset_s = unix_time - after
-            # Safety: times from before a clock step cannot be compared with later ones.
+            # Safety: the wall clock has jumped, so it may have been wrong when the earlier samples
+            # were taken. `revision_at` rejects times before `_steady_since` for that reason.
             self._steady_since = int(unix_time) + 1
             self._written_sample_count = 0
         now = int(after + self._clock_offset_s)
@@ -129,8 +130,8 @@ class RevisionTimeIndex:
         if not self._is_running:
             return
         if self._keyspace.revision < self._revisions[-1]:
-            # The revision has gone back, as when a forced start has lost writes. The samples
-            # describe revisions that no longer exist.
+            # The revision has gone back, as when `--force-new-cluster` has lost writes. Discard the
+            # samples, because they describe revisions that no longer exist.
             self.reset()
         self._sample_revision()
         if current_until is not None:
@@ -215,7 +216,8 @@ class RevisionTimeIndex:
         earliest, latest = self._gap_before(index, now)
         if earliest < self._steady_since:
             earliest = 0
-        # Safety: the revision at a time between two distant samples would be a guess.
+        # Safety: the next sample's revisions were written at unknown times between `earliest` and
+        # `latest`. If that period is long, raise an error for a time in it instead of guessing.
         if seconds > earliest and latest - earliest > _RESOLUTION_S:
             since = f"after {_format_time(earliest)} and " if earliest else ""
             raise UnknownTimeError(f"{since}before {_format_time(latest)}")
@@ -245,7 +247,8 @@ class RevisionTimeIndex:
                 return
             if self._pending_write.exception() is not None:
                 self._written_sample_count = 0
-        # Rewrite the last stored sample too, because its `_current_until` may have advanced since.
+        # Start at the last sample that is already in the file, because its `_current_until` (the
+        # time until which its revision was the latest) may have advanced since it was written.
         first = max(0, self._written_sample_count - 1)
         self._written_sample_count = len(self._revisions)
         header = 0, math.ceil(1000 * self._clock_offset_s), self._steady_since

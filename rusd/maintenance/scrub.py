@@ -152,9 +152,9 @@ class Scrubber:
             self._timer = None
 
     def _start_pass(self) -> None:
-        # Never scrub data that is known to be corrupt. Each checkpoint flushes, and enough flushes
-        # start a RocksDB compaction. If that reads a corrupt block, the database rejects all
-        # further writes.
+        # Never scrub data that is known to be corrupt. Each pass creates a RocksDB checkpoint,
+        # which flushes the memtables, and enough flushes start a RocksDB compaction. If that
+        # compaction reads a corrupt block, the database rejects all further writes.
         if self._is_stopped or self._corruption_reporter.found:
             self._schedule_next_pass(0)
             return
@@ -209,13 +209,14 @@ class Scrubber:
             try:
                 self._engine.checkpoint(checkpoint)
             except Exception as error:
-                # A failure to create the checkpoint is not reported as corruption. That step also
-                # fails if installing a snapshot has closed the database.
+                # Return OSError, which does not count as corruption. Creating the checkpoint can
+                # fail with intact data, as when installing a snapshot has closed the database.
                 return OSError(str(error))
             try:
                 self._slice_started_at = self._environment.thread_time()
-                # The checkpoint's hard links keep files on disk that RocksDB may have replaced, and
-                # a pass takes minutes. So each link is removed as soon as its file is verified.
+                # The checkpoint's hard links keep RocksDB from freeing the disk space of obsolete
+                # files, and a pass takes minutes. So each link is removed as soon as its file is
+                # verified.
                 verify_database(checkpoint, lambda: self._throttle(database), Path.unlink)
             except BackendError as error:
                 # Name the database's own file in the error. The checkpoint's hard links are gone by

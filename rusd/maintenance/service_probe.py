@@ -80,8 +80,9 @@ class ServiceProbe:
         if replica.is_only_voter and replica.applied_index == replica.raw.commit:
             self._on_read(self._now(), None)
         else:
-            # Read even while there is no leader. Otherwise the member would seem healthy for a
-            # while under a new leader that cannot commit.
+            # Start a linearizable read even while there is no leader, so that its timeout is
+            # already running. Otherwise, under a new leader that cannot commit, the member would
+            # seem healthy until a later read has timed out.
             self._read_index.wait(partial(self._on_read, self._now()))
 
     def _on_read(self, started_at: float, error: Exception | None) -> None:

@@ -97,11 +97,13 @@ class SummaryChecker:
         Disconnected voters do not count, so that a voter that has stopped does not keep the others
         from catching up.
         """
-        # Copy the keys, because a snapshot's thread also calls this method.
+        # Copy the dict's keys, because a snapshot transfer also calls this method from its thread,
+        # while the event loop may change the dict.
         voters = tuple(self.mismatches)
         if voters and self._membership.is_removed:
-            # This member was removed, so the differing voters have disconnected because their data
-            # was chosen. The dispute still counts.
+            # This member was removed, so the voters whose data differs are disconnected because
+            # their data was chosen over this member's, not because they have stopped. They still
+            # count.
             return True
         return any(self._peers.active_since(each) is not None for each in voters)
 
@@ -135,19 +137,21 @@ class SummaryChecker:
         self._record_mismatches(summaries, others)
         learners = {local_id} - voters
         copies = {each for each, found in by_voter.items() if found.is_copy}
-        # Safety: voters whose data is an unconfirmed snapshot of another member do not count. A
-        # corrupt member and its copy would otherwise outvote the intact one.
+        # Safety: do not count a voter that has installed another member's snapshot, until all
+        # voters have once agreed with its data. A corrupt member and its copy would otherwise
+        # outvote the intact member.
         witnesses = {each: found for each, found in summaries.items() if each not in copies}
-        # Safety: stop this member only if a quorum of voters agrees on another summary. In any
-        # other mismatch, its data may be the good copy.
+        # Safety: stop this member only if a quorum of voters agrees on a summary of the data that
+        # differs from its own. In any other mismatch, this member may have the good copy.
         if local_id in find_corrupt_members(witnesses, len(others) + 1, learners):
             self._stop_member()
         elif voters <= summaries.keys() and not self.mismatches:
             self._confirmed = own
             if self._is_copy:
                 self._is_copy = False
-                # If deleting the marker file fails, the only effect is that the next start has to
-                # confirm the data again.
+                # All voters agree with the data that this member got from a snapshot, so delete the
+                # file that marks it as unconfirmed. If that fails, the data is merely confirmed
+                # again after the next start.
                 self._threads.submit((database / UNCONFIRMED_FILE).unlink)
 
     def _summary_at(self, index: int) -> StateSummary | None:

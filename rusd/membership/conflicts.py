@@ -114,8 +114,9 @@ def assess_conflict(view: ClusterView) -> ConflictVerdict:
     """
     conflicting = find_conflicting_peers(view)
     undecided = [reply for reply in conflicting if not _is_superseded(view, reply)]
-    # A joining member with an empty log still awaits its first snapshot. It is never stopped: it
-    # has no history to protect, and `may_resume` could never let it resume.
+    # A joining member with an empty log (`last_index` is 0) still awaits its first snapshot, and is
+    # never stopped. It has no history to protect, and it could never resume, because `may_resume`
+    # requires a committed history.
     if view.own_state.last_index and (
         not _has_quorum_without(view, undecided)
         or any(_must_yield_to(view, each) for each in undecided)
@@ -159,8 +160,9 @@ def may_resume(view: ClusterView) -> bool:
     )
     return (
         bool(view.own_state.position.epoch)
-        # Safety: a sole voter is always its own quorum, so a live quorum does not show that the
-        # conflict is over.
+        # Safety: a sole voter is always its own quorum, so the quorum check below would let it
+        # resume while the conflict lasts. Require a second voter, or, on a learner, a voter that
+        # shares its history and has a leader.
         and (len(_voters(view.own_state)) > 1 or is_led)
         and _has_live_quorum(view)
         and assess_conflict(view) is not ConflictVerdict.STOP
@@ -178,8 +180,8 @@ def find_conflicting_peers(view: ClusterView) -> list[ProbeResult]:
         if reply.comparison is HistoryComparison.CONFLICTS
         and (
             reply.urls in members
-            # A process that is still starting is probed only if it is expected or has contacted
-            # this member, so its conflicting data concerns this cluster.
+            # A process that is still starting is probed only if this cluster expects it or it has
+            # contacted this member. So it is not unrelated, and its conflict counts.
             or not reply.is_running
             or reply.state.cluster_id == view.own_state.cluster_id
             or _lists_local_member(view, reply)
@@ -293,12 +295,14 @@ def _peers_without_data(view: ClusterView) -> list[ProbeResult]:
         state = reply.state
         member = members[reply.urls]
         if reply.phase != pb.RUNNING:
-            # An empty process at the URLs of a member that never started may be about to join as
-            # that member. It counts as data loss only once the leader has been missing for a while.
+            # A member without client URLs has never started, so an empty process at its peer URLs
+            # may just be about to join. Count that as lost data only once this member has had no
+            # leader for a while.
             is_lost = bool(member.clientURLs) or view.leaderless_s > MEMBERSHIP_LAG_S
             return reply.phase == pb.RETIRED or (reply.phase == pb.EMPTY and is_lost)
-        # A peer with another member ID that has a leader or a longer log may be a legitimate
-        # replacement, which the local member list does not show yet.
+        # The peer runs under another member ID than the local member list has for its URLs. If it
+        # has a leader or a longer log, it may be a legitimate replacement that the list does not
+        # show yet, so it does not count as lacking data.
         is_ahead = state.has_leader or state.position.index > view.own_state.position.index
         return state.member_id != member.ID and not is_ahead
 
@@ -333,10 +337,10 @@ def _must_yield_to(view: ClusterView, rival: ProbeResult) -> bool:
     theirs = len(_voters(other))
     is_same_cluster = other.cluster_id == own.cluster_id
     if not _lists_local_member(view, rival):
-        # The rival's cluster does not list this member, as after `--force-new-cluster` on one of
-        # this cluster's members. Yield only once that cluster has grown to at least as many voters
-        # as this one. A member that has already stopped keeps yielding while the rival has no
-        # leader, or each of the rival's elections would let it resume.
+        # The rival (a peer with a divergent log) does not list this member, as after
+        # `--force-new-cluster` on one of this cluster's members. Stop only once its cluster has at
+        # least as many voters as this one. A member that has already stopped stays so while the
+        # rival has no leader, or each of the rival's elections would let it resume.
         return (
             is_same_cluster
             and (other.has_leader or (own.is_stopped and rival.is_running and not other.is_stopped))
@@ -344,13 +348,14 @@ def _must_yield_to(view: ClusterView, rival: ProbeResult) -> bool:
             and _lists_member_id(own, other.member_id)
             and _is_registered_at(other, rival.urls)
         )
-    # Safety: never yield to a rival without a leader. A cluster that does not serve must not stop
-    # one that does.
+    # Safety: do not stop for a rival (a peer with a divergent log) that has no leader. The rival's
+    # cluster is not serving, so stopping this one would leave clients with neither.
     if not other.has_leader:
         return False
     if theirs == 1:
-        # A rival that is the only voter may be an old copy of a disk that has elected itself, so
-        # having a leader proves little. It can only stop another single-voter cluster.
+        # A rival (a peer with a divergent log) that is its cluster's only voter may be an old copy
+        # of a disk that has elected itself, so having a leader proves little. Such a rival can stop
+        # only another single-voter cluster.
         return ours == 1 and is_same_cluster and not _lists_member_id(own, other.member_id)
     return theirs > ours or view.has_other_members_data or not _has_live_quorum(view)
 
@@ -382,8 +387,9 @@ def plan_resolution(view: ClusterView) -> ResolutionPlan:
     own = view.own_state
     conflicting = find_conflicting_peers(view)
     dataless = _peers_without_data(view)
-    # A peer's unusable data may have entries that the local log lacks. Only an operator may discard
-    # such data, so the plan treats that peer as conflicting.
+    # A peer in `dataless` may still have a stale, corrupt or foreign data directory, with entries
+    # that the local log lacks. Only an operator may discard those, so the plan treats such a peer
+    # as conflicting.
     conflicting += [
         reply
         for reply in dataless

@@ -74,8 +74,9 @@ def take_request(data_dir: Path, now: float) -> ConflictRequest | None:
     with suppress(OSError, ValueError, KeyError, TypeError):
         stored = _read_and_delete(data_dir / _REQUEST_FILE)
         steps = stored["confirmed_steps"]
-        # Safety: a request file that a killed command left long ago must not resolve the current
-        # conflict, which would discard another member's data.
+        # Safety: ignore an old request, which a killed `rusd conflict resolve` may have left
+        # behind. It could otherwise discard a member's data in a later conflict that no operator
+        # has seen.
         if abs(now - stored["time"]) <= _MAX_REQUEST_AGE_S:
             return ConflictRequest(stored["time"], None if steps is None else tuple(steps))
     return None

@@ -149,8 +149,9 @@ def decide_startup_action(
         case DataDirState.STALE | DataDirState.CORRUPT | DataDirState.SUPERSEDED:
             return _decide_replacement(local, config, replies)
         case _ if inviting := [each for each in replies if find_invitation(local, config, each)]:
-            # Send the rejoin request only to the peers that report the operator's decision. The
-            # side that the operator has rejected might admit this process too.
+            # An operator has run `rusd conflict resolve`, and the side that was kept expects this
+            # process. Ask only that side's peers to let it rejoin, because the rejected side might
+            # admit it too.
             return _next_rejoin_action(local, config, replies, inviting) or _wait_for_replacement()
         case _ if config.join:
             return _decide_join(local, config, replies)
@@ -204,10 +205,10 @@ def _decide_with_intact_data(
         return Resume()
     summary = local.summary
     running = [reply for reply in replies if reply.is_running]
-    # Decide for each running peer whether it belongs to another cluster. An equal cluster ID is
-    # enough if this member ever had peers: it needs their votes to serve, and the peer handshake
-    # compares the Raft logs. A member that was always alone would serve at once as a cluster of its
-    # own, so its Raft log must be compatible too.
+    # Decide for each running peer whether it may belong to another cluster. If this member ever had
+    # peers, an equal cluster ID rules that out: the member needs their votes to serve, and the peer
+    # handshake compares the Raft logs. A member that was always alone would serve at once, so it
+    # trusts only a compatible Raft log, which is checked below.
     is_other = [
         reply.state.cluster_id != summary.cluster_id or not summary.ever_had_peers
         for reply in running
@@ -262,7 +263,8 @@ def _decide_with_restored_data(
     if any(reply.state.has_leader for reply in same):
         return Resume()
     others = [reply for reply in replies if reply.phase is not None and reply not in same]
-    # Safety: a restored cluster must not start beside members that have other data.
+    # Safety: wait while any peer has data that does not come from the same snapshot. Starting the
+    # restored members would create a second cluster whose history conflicts with that peer's.
     holders = [reply for reply in others if reply.phase != pb.EMPTY]
     if holders:
         return Wait(
@@ -312,7 +314,9 @@ def _decide_replacement(
     targets = [reply for reply in replies if reply.is_running]
     if local.data_state is DataDirState.SUPERSEDED:
         problem = "an operator has chosen another history"
-        # Safety: only a cluster that the operator has chosen may replace this data.
+        # Safety: `rusd conflict resolve` has rejected this member's data. Rejoin only through peers
+        # that report that choice, or the data could be given up for a history that the operator did
+        # not choose.
         targets = [reply for reply in targets if reply.supersedes(local.summary.member_id)]
     elif (obstacle := _replacement_obstacle(local, config)) is not None:
         return Refuse(f"{problem}; {obstacle}")
@@ -393,7 +397,8 @@ def _decide_without_data(
     running = _own_cluster(config, replies)
     if running:
         return _decide_with_running_peers(local, config, replies, running, elapsed_s)
-    # Safety: an empty cluster must not start beside members that have data.
+    # Safety: do not bootstrap an empty cluster while a peer is waiting to start with restored,
+    # stale or corrupt data. Clients would see an empty keyspace although the data still exists.
     holders = [reply for reply in replies if reply.phase in (pb.RESTORED, pb.RETIRED)]
     if holders:
         return Wait(
@@ -409,14 +414,15 @@ def _decide_without_data(
             f"To start a new, empty cluster instead, move {config.data_dir}/quarantine-* away",
             needs_attention=True,
         )
-    # Safety: a member that was meant to join must not start a second cluster.
+    # Safety: with --initial-cluster-state=existing, this process is meant to join a cluster. None
+    # is reachable, so wait or exit: bootstrapping would create a second cluster.
     if not is_new:
         timed_out = any(reply.outcome is ProbeOutcome.TIMED_OUT for reply in replies)
         if timed_out and elapsed_s < _EXISTING_CLUSTER_TIMEOUT_S:
             return Wait("waiting for a member of the existing cluster")
         if any(reply.ever_listed_local_member for reply in replies if reply.urls in initial):
-            # The other initial members bootstrap only while their probes show that this member has
-            # no data, so this process must keep listening instead of exiting.
+            # A peer lists this process as an initial member, and bootstraps only while its probes
+            # show that this process has no data. So keep responding to probes instead of exiting.
             return Wait("waiting for the other initial members to start the cluster")
         return Refuse(
             "cannot fetch cluster info from peer urls: "
@@ -424,7 +430,8 @@ def _decide_without_data(
         )
     for reply in replies:
         has_same_id = reply.state.cluster_id == bootstrap_identity(config).cluster_id
-        # Safety: a member that has lost its disk must not start a second cluster.
+        # Safety: if a running cluster lists this process's peer URLs, the process may be a member
+        # of it that has lost its disk. Wait, because bootstrapping would create a second cluster.
         may_be_own = has_same_id or not initial or reply.urls in initial
         if reply.is_running and _has_listed(reply) and may_be_own:
             return Wait(
@@ -466,11 +473,13 @@ def _is_own_named_peer(config: Config, reply: ProbeResult) -> bool:
     if reply.state.cluster_id == bootstrap_identity(config).cluster_id:
         return True
     if _has_listed(reply):
-        # The peer lists this process under another cluster ID than the flags produce. A restore may
-        # have changed the ID, so let the member's name decide.
+        # The peer lists this process's peer URLs, but its cluster ID is not the one that the flags
+        # produce. A restore may have changed the ID, so join unless the listed member has another
+        # name than this process.
         return not _lists_another_name(config, reply)
     # The peer does not list this process, and has another cluster ID. With
-    # --initial-cluster-bootstrap=quorum, such an unrelated cluster is ignored, as in etcd.
+    # --initial-cluster-bootstrap=quorum, such an unrelated cluster is ignored, as in etcd. With
+    # "all", it counts as this process's cluster, which prevents a second bootstrap.
     return config.initial_cluster_bootstrap == "all"
 
 
@@ -482,9 +491,9 @@ def _is_own_contact(config: Config, reply: ProbeResult) -> bool:
         return True
     if reply.state.cluster_id == bootstrap_identity(config).cluster_id:
         return True
-    # If `--initial-cluster` names other members, it describes another cluster, and takes
-    # precedence. Otherwise join the peer if one of its member IDs derives from this process's
-    # cluster token.
+    # The peer lists this process, but has another cluster ID than the flags produce. If
+    # `--initial-cluster` names other members, it describes another cluster, so do not join.
+    # Otherwise join if one of the peer's member IDs derives from this process's cluster token.
     return not initial_peers(config) and any(
         member_id(each.peerURLs, config.initial_cluster_token) == each.ID
         for each in reply.state.members
@@ -596,9 +605,9 @@ def _decide_with_running_peers(
         and (action := _decide_late_initial_member(config, replies, running)) is not None
     ):
         return action
-    # In a cluster of two voters, the running one is no quorum, and so cannot confirm a rejoin
-    # request. Joining without that confirmation loses nothing, because every committed entry is on
-    # both voters.
+    # With two voters, the running one is no quorum, and so cannot confirm that this member has
+    # never run. Joining without that confirmation loses nothing: a quorum of two is both voters, so
+    # the running one has every committed entry.
     if is_awaited and sum(not each.isReadReplica for each in best.state.members) == 2:
         return _join_as_listed_member(best)
     if config.auto_rejoin:
@@ -652,14 +661,15 @@ def _join_to_complete_quorum(
     # quarantined may have voted, and must not vote again.
     if local.data_state is not DataDirState.EMPTY:
         return None
-    # Safety: if the peers' member lists disagree about this member's row, one of them may have seen
-    # the member run.
+    # Safety: `slot` is this member's entry in one peer's member list, and shows it as never
+    # started. A peer with a different entry may have seen it run and vote, so do not join.
     if any(each.is_running and each.listed_local_member not in (None, slot) for each in replies):
         return None
     responses = filter(None, (each.rejoin_response for each in replies if each.listed_local_member))
     if any(each.code == pb.NO_QUORUM and not each.is_unstarted for each in responses):
-        # A peer that has seen the member run forbids the join. That includes learners, although
-        # only voters count as witnesses below.
+        # A peer cannot confirm that this member has never run, so the member may have voted, and
+        # must not join under the same ID. Any peer can object, even a learner, although only the
+        # voters' confirmations are counted below.
         return None
     by_urls = {reply.urls: reply for reply in replies if reply.phase is not None}
     others = [each for each in listing.state.members if not each.isLearner and each != slot]
@@ -668,9 +678,9 @@ def _join_to_complete_quorum(
         for voter in others
         if (urls := sorted_peer_urls(voter.peerURLs)) in by_urls
     ]
-    # Safety: a slot with a name belongs to an initial member, which needs all other voters as
-    # witnesses. Only `member add` creates a slot without a name, and then enough witnesses to form
-    # a quorum with this member suffice.
+    # Safety: a witness is a voter that confirms that this member has never run. An initial member
+    # (its entry in the member list has a name) needs all other voters as witnesses. One created by
+    # `member add` has no name yet, and needs only enough to form a quorum with them.
     needed = len(others) if slot.name else (len(others) + 1) // 2
     # Safety: unless enough voters confirm that this member never ran, it may have voted before it
     # lost its disk, and could vote twice in one term.
@@ -683,8 +693,8 @@ def _is_witness(voter: Member, reply: ProbeResult) -> bool:
     """
     if reply.phase == pb.EMPTY:
         return not voter.clientURLs
-    # Safety: a corrupt voter is no witness, because it may have lost the record that the local
-    # member ran.
+    # Safety: a corrupt voter cannot confirm that the local member has never run, because it may
+    # have lost the log entry that shows otherwise.
     if reply.state.is_corrupt:
         return False
     response = reply.rejoin_response
@@ -711,8 +721,8 @@ def _decide_late_initial_member(
         return None
     ready = [*running, *(reply for reply in replies if reply.phase == pb.EMPTY)]
     initial = initial_peers(config)
-    # Safety: bootstrap at once only if every other initial member has responded. An absent member
-    # may have seen this one vote before it lost its disk.
+    # Safety: bootstrap at once only if every other initial member has responded. This member may
+    # have voted and then lost its disk, and an absent member may be the only one that knows.
     if {reply.urls for reply in ready}.issuperset(initial):
         return Bootstrap(identity)
     if any(each.clientURLs for reply in running for each in reply.state.members):

@@ -143,7 +143,8 @@ def restart_request_for(error: Exception, summary: DataSummary | None) -> Restar
     if isinstance(error, RestartError):
         return RestartRequest()
     return (
-        # Safety: only corruption justifies replacing the data; any other error leaves it alone.
+        # Safety: restarting as CORRUPT lets the member give up its data and fetch a peer's copy.
+        # Any other error does not show that the data is bad, so it returns None.
         RestartRequest(DataDirState.CORRUPT, summary, str(error)) if is_corruption(error) else None
     )
 
@@ -182,8 +183,9 @@ def inspect_data_dir(config: Config, restart: RestartRequest, now: float) -> Loc
         disk, summary, error = _classify_data_dir(config)
     if disk is not DataDirState.CORRUPT:
         return LocalState(disk, summary or DataSummary())
-    # An earlier quarantine blocks another one only if there is a database to move. Without one,
-    # only the WAL is left to move, as after a crash in the middle of a quarantine.
+    # Corrupt data is moved to a quarantine directory, but not if there is a recent one or too many,
+    # so that a failing disk gets noticed. That limit does not apply without a database: only the
+    # WAL is then left to move, as after a crash in the middle of a quarantine.
     blocking = (
         quarantine.blocking_quarantine_dir(data_dir, now)
         if has_database_directory(data_dir / "member")
@@ -199,8 +201,9 @@ def _classify_data_dir(config: Config) -> tuple[DataDirState, DataSummary | None
         return DataDirState.CORRUPT, None, reason
     try:
         tables = _read_database_summary(data_dir)
-        # Check that the WAL continues the database before RocksDB opens the database for writing.
-        # If the directory mixes two copies, that open would delete the other copy's files.
+        # Check now, before RocksDB opens the database for writing, that the WAL continues from the
+        # database's applied index. If the directory mixes files from two copies of the data,
+        # opening it for writing would delete the files of one copy.
         applied = None if tables is None or config.force_new_cluster else tables.position.index
         check_continuity(log, applied)
     except (CorruptBackendError, CorruptWalError) as error:
@@ -208,8 +211,8 @@ def _classify_data_dir(config: Config) -> tuple[DataDirState, DataSummary | None
     except IncompleteDatabaseError:
         tables = None
     if tables is None:
-        # Safety: a used WAL without a database means that the data disk is missing. Such a member
-        # must not be taken for a new one.
+        # Safety: a WAL with votes or entries but no database means that the data disk is missing.
+        # Report corruption, because as a new member this process could bootstrap an empty cluster.
         if _has_voted_or_logged(log):
             problem = f"there is a log in {log}, and no database in {data_dir}"
             return DataDirState.CORRUPT, None, problem
@@ -265,10 +268,12 @@ def _summarize_corrupt_data(config: Config) -> DataSummary:
     history = History()
     commit = known.index
     for entries, state in read_intact_frames(wal_directory(data_dir, config.wal_dir)):
-        # Safety: a replacement must contain everything that this member knew to be committed.
+        # Safety: keep the highest commit index in the WAL. The corrupt data is given up only for a
+        # peer's copy that reaches this index, so a lower one could lose committed writes.
         commit = max(commit, state.commit)
         for entry in entries:
-            # A later WAL record replaces the entries from its index on.
+            # Raft overwrites uncommitted entries by appending new ones with the same indexes to the
+            # WAL. So forget what earlier records have said about this index and later ones.
             history.truncate(entry.index - 1)
             if entry.kind == EntryKind.EPOCH and entry.index > known.index:
                 history.append(decode_epoch(entry.index, entry.data))

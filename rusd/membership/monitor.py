@@ -255,8 +255,8 @@ class HistoryMonitor:
                 # Only a host name that provably does not exist counts as a mismatch. If DNS has
                 # merely failed, assume that the registered URLs are right.
                 return advertised if all(each.is_conclusive for each in results) else registered
-            # `same_urls` may block on DNS again, because only slow lookups are reused from
-            # `look_up_hosts`. So it runs on a thread.
+            # Run `same_urls` on a thread, because it may block on DNS: it reuses only the slow
+            # lookups of `look_up_hosts` above, and repeats the others.
             try:
                 is_alias = await self._loop.run_in_executor(None, same_urls, registered, advertised)
             except LookupFailedError:
@@ -308,8 +308,8 @@ class HistoryMonitor:
         verdict = ConflictVerdict.STOP if is_conflict else conflicts.assess_conflict(view)
         verdict = self._allow_for_election(verdict)
         # A member that missed its own removal normally learns of it when two peers reject its
-        # connections. After a scale-down, fewer of its known peers may be left, so the probes'
-        # evidence also lets it rejoin.
+        # connections. After a scale-down, fewer than two of the peers that it knows may be left. So
+        # it also rejoins if the probes show that the cluster has removed and replaced it.
         if (
             verdict is ConflictVerdict.UNLISTED
             and conflicts.confirms_removal(view)
@@ -430,7 +430,8 @@ class HistoryMonitor:
         is_verifying = not plan.obstacle and not scrubber.has_verified(0, MAX_VERIFICATION_AGE_S)
         if is_verifying:
             scrubber.request_urgent_pass()
-        # Safety: only the plan that the operator has confirmed may discard data.
+        # Safety: the plan discards other members' data, and was just computed again. Carry it out
+        # only if its steps are still exactly those that the operator has confirmed.
         applies = not (plan.obstacle or is_verifying) and request.confirmed_steps == plan.steps
         must_restart = applies and self._resolutions.decide(plan, view)
         rows = tuple(conflicts.member_histories(view))
@@ -458,7 +459,8 @@ class HistoryMonitor:
         view = await self.probe_peers()
         corruption_reporter = self._health.corruption_reporter
         if not self._membership.is_removed and not conflicts.confirms_removal(view):
-            # The removal is not confirmed, so keep running. Later probes decide.
+            # Neither the local log nor the probes confirm the reported removal, so keep running. If
+            # it is real, later probes will show it.
             return True
         summary = self.data_summary()
         if not self._config.auto_rejoin or not summary.has_comparable_log:

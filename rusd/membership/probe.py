@@ -209,12 +209,14 @@ def find_superseding_peer(
             if (
                 entry.member_id == member_id
                 and entry.HasField("position")
-                # Safety: an operator's earlier `rusd conflict resolve` must not undo a later one
-                # that chose the other side.
+                # Safety: operators may have run `rusd conflict resolve` on both sides. Obey `entry`
+                # only if it was made with knowledge of every opposing choice, so that an earlier
+                # choice cannot undo a later one.
                 and overrides(entry, own_decisions)
                 and overrides(entry, against_peer)
-                # Safety: the operator's decision applies only if the local log contains the
-                # position that the operator was shown. Other data must not be discarded.
+                # Safety: `entry` records the log position that this member had when an operator ran
+                # `rusd conflict resolve` to discard its data. If the local log lacks that position,
+                # the operator never saw the present data, so it must be kept.
                 and compare(decode_position(entry.position)) is Relation.CONTAINS
             ):
                 return reply, sorted_peer_urls(entry.peer_urls)

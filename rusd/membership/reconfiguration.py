@@ -256,7 +256,8 @@ class MembershipChanger:
         """Adds a learner at `urls` that is to get the role of the former member `lost`."""
         membership = self._membership
         origin = membership.learner_origin(lost) if lost.isLearner else LearnerOrigin.REPLACES
-        # Safety: the replacement of a read replica must never be promoted.
+        # Safety: a read replica must never become a voter. Replace it with another read replica,
+        # because the ordinary learner that is added below could be promoted.
         if lost.isReadReplica:
             return (await self.add_read_replica(urls))[1]
         id_ = self._unused_member_id(urls) if origin is None else self._generate_id(urls, origin)
@@ -296,8 +297,9 @@ class MembershipChanger:
             )
         except NotLearnerError:
             if was_learner and replica.raw.term != term:
-                # The member was a learner when the call began, so an attempt on the previous leader
-                # has promoted it.
+                # The member was a learner when this call began, and the term has changed since. So
+                # an earlier attempt of this call has promoted it on the previous leader: report
+                # success.
                 return self.members()
             raise
 

@@ -104,7 +104,8 @@ class RejoinServer:
         invitation = self._resolutions.invitation(urls)
         if invitation is not None and self._resolutions.is_pending:
             return pb.RejoinResponse(code=pb.TRY_AGAIN, detail="the decision is not committed yet")
-        # Safety: a member that an operator has removed must stay removed.
+        # Safety: no member has these peer URLs, and no `rusd conflict resolve` has invited them.
+        # Reject the request, or a member that an operator has removed could add itself again.
         if lost is None and invitation is None:
             return pb.RejoinResponse(code=pb.NO_SUCH_MEMBER, detail="no member has these URLs")
         if lost is not None:
@@ -168,7 +169,8 @@ class RejoinServer:
             and self._replica.divergence is None
             and self._peers.active_since(slot.ID) is None
             and not any(
-                # A member that has proposed an entry has run, and may have voted.
+                # An entry's header names the member that proposed it. If that is the member at
+                # `urls`, it has run, and may have voted.
                 read_batch_header(entry.data)[0] == slot.ID
                 for entry in self._replica.raw.unapplied_entries()
             )

@@ -63,8 +63,9 @@ class RemovalHandler:
             self._removal_task.cancel()
 
     def _exit_later_if_removed(self) -> None:
-        # Until the other members know of the removal, they may need this member's vote to elect a
-        # leader. Once they know, they reject its connections, and it exits immediately.
+        # Delay the exit: until the other members know of this member's removal, they may need its
+        # vote to elect a leader. Once they know, they reject its connections, which makes it exit
+        # immediately.
         if self._membership.is_removed and not self._replica.is_leader:
             delay_s = _EXIT_DELAY_ELECTION_TIMEOUTS * self._election_timeout_s
             self._loop.call_later(delay_s, self._start_removal_task)

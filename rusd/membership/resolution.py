@@ -134,8 +134,9 @@ class ResolutionStore:
             async with asyncio.timeout(_PROPOSAL_TIMEOUT_S):
                 await waiter.failure
         if self._membership.resolution.id == pending.id:
-            # Flush the backend before deleting the file. Otherwise a restarted member would not
-            # know of the decision until it has replayed its log.
+            # The operator's choice in `rusd conflict resolve` is now applied, so the file that kept
+            # it until then can go. Flush the backend first, or a restarted member would not know of
+            # the choice until it has replayed its log.
             await self._flush()
             remove_file(self._data_dir / _RESOLUTION_FILE)
             self._pending = pb.Resolution()
@@ -147,6 +148,6 @@ def _write(data_dir: Path, pending: pb.Resolution) -> None:
 
 
 def _unexpired(entries: Iterable[pb.Superseded], now: float) -> list[pb.Superseded]:
-    # Safety: decisions expire, because an old one could discard writes that the other side has
-    # accepted since the operator compared the histories.
+    # Safety: each entry is an operator's order, from `rusd conflict resolve`, to discard a member's
+    # data. It expires, because the member may have accepted writes that the operator never saw.
     return [entry for entry in entries if abs(now - entry.time) < _RESOLUTION_TTL_S]

@@ -67,7 +67,8 @@ class PodSet:
         before, _, after = self.peer_url.partition(ORDINAL_PLACEHOLDER)
         pattern = re.compile(f"{re.escape(before)}(0|[1-9][0-9]*){re.escape(after)}")
         matches = ((pattern.fullmatch(",".join(each.peerURLs)), each) for each in members)
-        # Safety: members outside the StatefulSet are never removed.
+        # Safety: leave out members whose peer URL does not match this StatefulSet's pods. Scaling
+        # removes only members from this result, so it never removes one that runs elsewhere.
         return {int(match[1]): member for match, member in matches if match}
 
     def surplus(self, members: Sequence[rpc.Member]) -> list[rpc.Member]:
@@ -153,7 +154,8 @@ def next_scaling_step(
             f"{missing[0]} would remain, but is not a member; upgrade with the current number of "
             "replicas first, which adds it"
         )
-    # Safety: the remaining voters must be able to form a quorum.
+    # Safety: remove a voter only if every member that stays is a healthy voter. Otherwise the
+    # smaller cluster would start with a failed member, and might have no quorum.
     _check_remaining_voters(state, staying)
     # Remove a failed voter first, because removing a working one before it could cost the quorum.
     member = min(leaving, key=lambda each: each.ID in state.serving_ids)

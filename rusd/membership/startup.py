@@ -457,8 +457,9 @@ class StartupProcedure:
         disk = self._local_state.data_state
         summary = self._local_state.summary
         state = pb.ProcessState(
-            # Report unusable data as RETIRED and not as EMPTY, or the other members could bootstrap
-            # a new cluster with this one.
+            # Report unusable (stale, corrupt or quarantined) data as RETIRED. If it were reported
+            # as EMPTY, the peers could take this process for a new member, and bootstrap an empty
+            # cluster with it.
             phase=_PHASE_BY_DISK_STATE.get(disk, pb.RETIRED),
             name=self._config.name,
         )

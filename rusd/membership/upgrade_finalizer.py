@@ -124,7 +124,9 @@ class UpgradeFinalizer:
     def _update_countdown(self) -> None:
         if (
             not self._replica.is_ready_leader
-            # Safety: a member that is down or older could not apply the new level's entries.
+            # Safety: count down to finalization only while all members are known to support a
+            # higher feature level. One that is down or runs an older version might be unable to
+            # apply that level's log entries.
             or self._common_feature_level() <= self._feature_level.number
         ):
             self._countdown_started_at = None
@@ -149,7 +151,8 @@ class UpgradeFinalizer:
         peer_levels = [
             self._peers.supported_level(member) or 0 for member in self._other_member_ids()
         ]
-        # Safety: the oldest member must be able to apply every entry.
+        # Safety: take the minimum, because even the member with the oldest version must be able to
+        # apply every log entry of the cluster's feature level.
         return min([self.supported_level, *peer_levels])
 
     async def finalize(self) -> int:
@@ -159,7 +162,8 @@ class UpgradeFinalizer:
         """
         level = self._common_feature_level()
         if not level:
-            # Read replicas must be reachable too. One that missed the PREPARE RPC could still be
+            # Level 0 means that a member is unreachable. Even a read replica blocks finalization:
+            # its data directory would not be marked with the new format, so it could still be
             # rolled back to a version that cannot apply the new level's entries.
             unreachable = ", ".join(
                 self._membership.members[each].name or f"{each:x}"

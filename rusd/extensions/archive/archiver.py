@@ -414,8 +414,9 @@ class Archiver:
             # another cluster's disk must not write to that cluster's archive.
             await self._settings_proposal_attempted.wait()
         if self._local_failure and not self._replica.is_only_voter:
-            # This member has recently been unable to use the archive, perhaps because it sees a
-            # different store at the URL. Give a leader transfer time to happen first.
+            # This member is the leader, but has recently been unable to use the archive, perhaps
+            # because it sees a different store at the URL. Wait before writing, so that leadership
+            # can first be transferred to a member that has access.
             await asyncio.sleep(_LEADER_TRANSFER_WAIT_TICKS * _TICK_S)
         backoff = Backoff(_TICK_S / 4, self._limits.max_backoff_s, self._context.environment.random)
         while True:
@@ -423,7 +424,8 @@ class Archiver:
             try:
                 await self._run_session(settings)
             except ConflictError as error:
-                # After a failover, the previous leader's last upload may still arrive.
+                # A conflict is expected after a failover, when the previous leader's last upload
+                # may still arrive. The next session reads the archive's end again.
                 self._log.warn("the archive has another writer; reading it again", error=str(error))
                 await self._limit_new_timelines(str(error))
             except _WRITE_ERRORS as error:
@@ -509,8 +511,9 @@ class Archiver:
     def _set_local_failure(self, error: ArchiveError | StoreError | None) -> None:
         reason = str(error or "")
         if reason and reason != self._local_failure:
-            # A failed request is only a warning, because it may be an outage of the whole store,
-            # which the leader reports too. Other errors are this member's own.
+            # A failed request to the object store is only a warning, because the whole store may be
+            # down, which the leader reports too. Any other failure concerns only this member, so it
+            # is logged as an error.
             log = self._log.warn if isinstance(error, StoreError) else self._log.error
             log("this member cannot write the cluster's archive", reason=reason)
         self._local_failure = reason

@@ -79,8 +79,8 @@ def _upload(backup: OpenBackup, manifest: pb.Header, key: ArchiveKey, store: Obj
     except InvalidObjectError:
         store.delete([name])
         raise
-    # An existing manifest comes from a retry of this upload, or is a forgery that the next periodic
-    # check detects.
+    # Ignore a manifest that already exists. Either an earlier attempt of this upload wrote it, or
+    # it is a forgery, which the archive's next periodic check detects.
     with suppress(ObjectExistsError):
         store.create(manifest_name(*name_parts), sign_and_serialize(manifest, key)[1])
 

@@ -307,8 +307,9 @@ class Catalog:
         parent = self.parent_of(timeline)
         if parent is None or timeline.header is None or parent.listing.unreadable_reason:
             return None
-        # Objects beyond the point of supersession are acceptable only if they were read and found
-        # invalid. Their names alone prove nothing, because anyone could have created them.
+        # `last` is the parent timeline's last segment at the time when `timeline` replaced it.
+        # Later objects of the parent are ignored only if they were read and found invalid. Their
+        # names alone prove nothing, because anyone could have created them.
         last = timeline.header.parent.superseded_at
         later = sum(each.last > last for each in parent.listing.objects)
         is_whole = bool(last) and (

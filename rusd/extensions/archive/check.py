@@ -165,8 +165,9 @@ class ChainChecker:
         return base
 
     def _fetch(self, store: ObjectStore, base: Header, listed: ArchiveObject) -> FetchedSegments:
-        # The cache collapses runs of segments into ranges. Split those ranges where the base
-        # backup's segments begin and end, because `follow_chain` checks these boundaries.
+        # To save memory, the cache stores consecutive verified segments as one range. `starts`
+        # makes a new range begin at the base backup's first segment and after its last one, because
+        # `follow_chain` checks these boundaries.
         starts = {base.base.first_sequence, base.sequence + 1}
         starts = {each for each in starts if listed.first < each <= listed.last}
         name = listed.info.name

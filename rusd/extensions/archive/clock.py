@@ -142,8 +142,9 @@ class WallClocks:
         `modified` is the Unix time that the store gave the object. `sent` and `received` are the
         monotonic times of the request and the response.
         """
-        # Bound the store's clock minus the local monotonic clock. The store may have rounded
-        # `modified` down to a whole second, so the upper bound adds one.
+        # The store stamped the object between `sent` and `received`, which bounds the offset of the
+        # store's clock from the local monotonic clock. The store may have rounded `modified` down
+        # to a whole second, so the upper bound adds one.
         low = modified - received
         high = modified + 1 - sent
         known_low, known_high = self._store_offset_bounds
@@ -191,5 +192,6 @@ class WallClocks:
         """
         offsets = self.offsets()
         now = self._now()
-        # Safety: a clock that has just jumped ahead would expire backups early.
+        # Safety: return no time shortly after the clock has jumped ahead. Retention computes the
+        # age of backups from this time, so a wrong jump would delete them too early.
         return now + offsets.earliest if now - self._stepped_at >= seconds else None

@@ -228,8 +228,8 @@ class _ErrorCapturingStream:
         pass
 
     def _call(self, method: Any, argument: object) -> Any:
-        # After a failure, do not call the stream again. pyrage repeats a failed write when it drops
-        # its buffer.
+        # After a failure, raise the same error instead of calling the stream again. pyrage, the
+        # encryption library, repeats a failed write when it drops its buffer.
         if self.error is not None:
             raise self.error
         try:

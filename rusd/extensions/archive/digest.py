@@ -28,7 +28,7 @@ def compute_digest(keyspace: Keyspace) -> Steps[Digest]:
     state = keyspace.backend.state
     digest = sha256(get(state, AUTH_ENABLED_ROW) or b"\0")
     # Hash only each lease's TTL, which is at the start of its row. A restore changes the rest of
-    # the row, so the hashes would never match.
+    # the row, so the hash of a restored copy would never match this member's.
     leases = ((name, row[: U64.size]) for name, row in scan_prefix(state, ROW_PREFIX))
     prefixes = USER_PREFIX, ROLE_PREFIX, QUOTA_ROW_PREFIX
     rows = chain(leases, *[scan_prefix(state, prefix) for prefix in prefixes])

@@ -59,7 +59,8 @@ class SegmentRange:
     def is_linked_to(self, previous: "SegmentRange") -> bool:
         """Returns whether this segment directly follows `previous` in the hash chain."""
         return (
-            # Safety: an authentic segment of another writer must not be spliced into the chain.
+            # Safety: each segment names the hash of its predecessor's header. Without this check, a
+            # validly signed segment of another writer could be spliced into the chain.
             self.first.previous == previous.header_hash
             and self.first.key_id == previous.header.key_id
         )

@@ -441,11 +441,13 @@ class ArchiveSession:
 
     async def _apply_retention(self) -> None:
         keep = self._settings.keep
-        # Safety: only a timeline whose newest point is known to be restorable is trimmed.
+        # Safety: delete nothing until a check has found the archive restorable up to its newest
+        # segment. Otherwise the old backups might be the only ones that can be restored.
         while not self._is_chain_intact:
             await asyncio.sleep(_CUT_INTERVAL_S)
         time = self._clocks.steady_time(min(_MIN_STABLE_CLOCK_S, keep))
-        # Safety: without a retention period and a steady clock, no history may be deleted.
+        # Safety: a cutoff of -inf expires no history. It is used if no retention period is set
+        # (`keep` is 0), or if the clock may just have jumped ahead (`time` is None).
         cutoff = time - keep if keep and time is not None else -inf
         written = self._context.counters.written_bytes
         try:
@@ -501,8 +503,9 @@ class ArchiveSession:
         return min(kept, default=0) / 1000, len(expired) + merged
 
     def _delete(self, store: ObjectStore, names: list[str]) -> None:
-        # This runs on a thread, which continues after its task is canceled. Once the session has
-        # stopped, the timeline may belong to another cluster, so nothing may be deleted.
+        # This runs on a thread, which continues after its task is canceled. Once this member has
+        # stopped writing the archive, another cluster may have taken the timeline over, so nothing
+        # may be deleted.
         if self._is_stopped:
             raise ArchiveError("this member no longer writes the timeline")
         store.delete(names)

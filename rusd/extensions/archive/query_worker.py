@@ -215,8 +215,9 @@ class ArchivedKeyRange:
             raise GapError(
                 f"the archive has a gap after revision {history.last_revision}: {reason}"
             )
-        # An idle cluster's archive ends up to a minute ago. If it has the cluster's current
-        # revision, no key has changed since, so it can serve a later time too.
+        # The target lies after the archive's end, which for an idle cluster is up to a minute ago.
+        # A target time can still be served if the archive has the cluster's current revision,
+        # because no key has changed since then.
         if target.time_ms is None or history.last_revision < current_revision:
             raise TargetError(f"the archive ends at {describe_end(chain.last_header)}")
         return history, history.last_revision
@@ -242,8 +243,9 @@ class ArchivedKeyRange:
         """Returns the user who wrote a revision; empty if that is not known."""
         for history in reversed(self._histories):
             at = bisect_right(history.revision_authors, revision, key=itemgetter(0))
-            # Use a history only for the revisions that it covers, because another user may have
-            # written those in the gap after it.
+            # Each `history` is a run of archived revisions without gaps. Do not extend its last
+            # author beyond its end, because another user may have written the revisions that
+            # follow.
             if at and revision <= history.last_revision:
                 _, author = history.revision_authors[at - 1]
                 return author
@@ -336,8 +338,9 @@ class QueryServer:
             if not cached.reaches(target):
                 return False
             if request.after_key:
-                # Only the first page needs the next change's revision (`later`), so newer archived
-                # changes cannot affect a later page.
+                # `after_key` marks a request for a later page. Only the first page needs the
+                # revision of the next change, which may have been archived since the cache was
+                # loaded, so the cache is good enough here.
                 return True
             history, revision = cached.locate(target, current_revision)
             _, later = history.adjacent_revisions(revision)

@@ -257,8 +257,10 @@ class BackupChain:
                 for segment in segments:
                     header = segment.header
                     reached = segment.header.sequence
-                    # A new writer starts with an empty segment, which invalidates the partial
-                    # segments of a batch that the previous writer left incomplete.
+                    # A large batch of changes is split into partial segments, which `pending`
+                    # collects until the final one. A new writer starts with an empty segment.
+                    # Anything pending then is a batch that the previous writer never completed:
+                    # drop it.
                     if not header.is_partial and header.end == header.start:
                         pending = []
                     if segment.payload:
@@ -272,8 +274,9 @@ class BackupChain:
                         self.last_header = header
                         if target.is_reached(header):
                             # If the timestamps have jumped past the target time, the clock may have
-                            # been wrong. Download as far again beyond the jump, so that
-                            # `_has_clock_jumped_back` can see a correction.
+                            # been wrong. Continue until they have advanced by the same amount
+                            # again, so that `_has_clock_jumped_back` can see if the clock was set
+                            # back.
                             horizon = horizon or 2 * header.time - (target.time_ms or header.time)
                             if header.time >= horizon:
                                 break
@@ -505,7 +508,9 @@ def prepare_recovery(
     lossy: PreparedRecovery | None = None
     for owner, base in _usable_bases(catalog, timeline, target, problems):
         needs_lossy = accepts_data_loss and lossy is None
-        # An older base backup only helps if it replaces an object that is missing or invalid.
+        # An earlier attempt has ended before the target, at a gap in the segments. Skip a base
+        # backup from before that gap, because its replay would end there too, unless a result with
+        # data loss is acceptable and none has been prepared yet.
         if fallbacks and not needs_lossy and not _is_after_gap(fallbacks[-1], base):
             continue
         chain = BackupChain(catalog, owner, base, scratch)
@@ -537,8 +542,8 @@ def prepare_recovery(
                 problems.append(str(error))
                 continue
             lost = f"all changes after {describe_end(chain.last_header)} are lost"
-            # Keep this result as a fallback, but continue. A base backup at exactly the target
-            # revision is tried last, and may lose nothing.
+            # Keep this result, which loses data, as a fallback, and try the remaining base backups.
+            # One at exactly the target revision is tried last, and may lose nothing.
             lossy = PreparedRecovery(
                 chain, recovery_point_at_end(chain.last_header), [*problems, lost]
             )
@@ -644,8 +649,9 @@ class PointInTimeBackup(BackupReader):
     def _all_records(
         self, advance: ProgressCallback, visit: PageVisitor | None
     ) -> Iterator[RecordBatch]:
-        # Replay the archived events only after the base backup's last revision. A compaction may
-        # have removed that revision's records, so start from the compacted revision.
+        # Find the base backup's last revision, because only the archived events after it are
+        # replayed. A compaction may have removed that revision's records, so `last` starts at the
+        # compacted revision instead of 0.
         compacted = super().meta().get(schema.SCHEDULED_COMPACTION)
         last = 0 if compacted is None else schema.unpack_revision(compacted).main
         for records in super().records(advance, visit):

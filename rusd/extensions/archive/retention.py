@@ -69,7 +69,8 @@ def merge_segments(
     deleted = 0
     newest = max((each.last for each in listing.segments), default=0) - limits.unmerged_segments
     singles: list[ArchiveObject] = []
-    # A crash or a failed deletion may have left objects that are already merged.
+    # `leftovers` maps a merged object to the single-segment objects that it already contains. A
+    # crash or a failed deletion leaves such objects behind, and they are deleted below.
     leftovers: defaultdict[ArchiveObject, list[ArchiveObject]] = defaultdict(list)
     cover: ArchiveObject | None = None
     for listed in listing.segments:

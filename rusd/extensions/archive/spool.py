@@ -68,8 +68,8 @@ class UploadSpool:
         async with self._changed:
             await self._changed.wait_for(lambda: not self.is_full)
         upload = Upload(segment, len(stored), stored, up_to_date_at)
-        # Only a backlog goes to temporary files. A segment that can be uploaded at once stays in
-        # memory, because writing a file for each would delay the WAL's fsync.
+        # A segment goes to a temporary file only if others are still waiting for upload. Otherwise
+        # it stays in memory, because writing a file for every segment would delay the WAL's fsync.
         if self._queue:
             upload.serialized = await self._context.run_in_thread(
                 partial(self._write_temporary_file, stored)
@@ -143,8 +143,9 @@ class UploadSpool:
                 if existing.read(len(stored)) != stored:
                     raise ConflictError(f"another process has written {name}") from None
             sent = first_sent
-        # Measure the store's clock with every upload. A paused VM stops both the member's wall
-        # clock and its monotonic clock, so the member cannot notice the pause locally.
+        # Measure the store's clock with every upload, as an independent source of time. While a VM
+        # is suspended, the member's wall clock and monotonic clock both stop, so the member cannot
+        # tell from them that its time has fallen behind.
         received = now()
         self._clocks.observe_store_timestamp(store.stat(name).modified, sent, received)
         if isinstance(upload.serialized, Path):

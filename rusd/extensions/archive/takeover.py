@@ -74,8 +74,8 @@ def matches_applied_log(context: ArchiveContext, end: pb.Position) -> bool:
         return False
     own = position_of(context, end.index)
     if own is None:
-        # The position is older than the journal of applied entries, so only its leader epoch can be
-        # compared.
+        # This member no longer has a record of its revision and checksum at `end.index`. So compare
+        # only the epoch, the unique ID of the leadership that wrote that log entry.
         return context.replica.raw.position_at(end.index).epoch == end.epoch
     return own == end
 
@@ -172,8 +172,9 @@ async def _start_timeline(
     parent = pb.Parent(name=old.name) if old.name else old.parent
     if shared is not None and shared.last_valid_segment is not None:
         parent.shared_revision = shared.last_valid_segment.header.end.revision
-        # Safety: mark the old timeline as superseded only within the same incarnation. After a
-        # restore or a forced new cluster, the original cluster may still be writing it.
+        # Safety: mark the old timeline as superseded only if this same cluster wrote it. A restore
+        # or `--force-new-cluster` gives a cluster a new `incarnation` ID, and the original cluster
+        # may then still be writing the old timeline.
         if old.incarnation == incarnation:
             parent.superseded_at = shared.last_valid_segment.header.sequence
     new = pb.Timeline(

@@ -253,9 +253,10 @@ class SegmentWriter:
                     await self._append(self._partial_header(header), payload.take(), -inf)
                 payload.add(block)
             if writer is not None:
-                # Repeat the row that names the latest writing user. Base backups lack these rows,
-                # and no new one is written while the same user keeps writing. The row counts as the
-                # segment's last change, so that a restore to an earlier point omits it.
+                # Archive again the row that names the latest user who wrote keys, or that user's
+                # later revisions could have no known author: base backups lack these rows, and a
+                # new one is written only when the user changes. The row counts as the segment's
+                # last change, so that a restore to an earlier point omits it.
                 row = pb.Row(
                     name=writer[0], value=writer[1], index=end.index, next_revision=end.revision + 1
                 )
@@ -278,8 +279,9 @@ class SegmentWriter:
             raise
         assert self._last_upload is not None
         self._last_upload.up_to_date_at = up_to_date_at
-        # Safety: the cut's time must be later than the previous segment's, and an upper bound by
-        # both clocks. Otherwise a wrong clock could date a base backup before its changes.
+        # Safety: the returned time dates a base backup, so it must not be too early, or a restore
+        # to a time could include later changes. It is therefore after the previous segment's time
+        # (`floor`), and an upper bound by the member's and the object store's clocks.
         return SegmentCut(self._last_upload, max(offsets.upper_ms(now), floor + 1), digest)
 
     def _position(self) -> pb.Position:
@@ -315,8 +317,8 @@ class SegmentWriter:
 
     def _report_gap(self, end: pb.Position) -> None:
         self.last_gap_sequence = self.sequence + 1
-        # Up to the timeline's first segment, there is no base backup that the gap could follow, so
-        # nothing is lost and nothing is reported.
+        # A gap means that some changes were never archived. Report it only after the timeline's
+        # first segment: until then there is no base backup, so no restorable history is lost.
         if self.sequence > 1:
             self._context.remediation_log.record(
                 "archive-gap",
@@ -378,7 +380,8 @@ class SegmentWriter:
         start = self._last_header.end
         if recorder is not None:
             recorder.flush()
-        # `flush` calls `_buffer_events`, which stops the capture if it holds too much memory.
+        # Read `_capture` again, because the flush may have set it to None: `_buffer_events` stops
+        # capturing events when they take too much memory.
         is_recorded = self._capture is not None
         recorded = self._captured_events
         self._captured_events = []
@@ -386,14 +389,15 @@ class SegmentWriter:
         if not is_recorded:
             self._capture = EventBuffer(self._buffer_events)
             keyspace.start_capture(self._capture)
-        # Safety: if the journal has lost the position of the last segment, report a gap. A segment
-        # must not silently omit changes.
+        # Safety: the journal records the lease and auth changes of each log entry. If it no longer
+        # has the last archived entry, return None to report a gap in the archive, because the
+        # segment would silently omit changes.
         if mark_at(keyspace.backend.state, self._covered_index) is None:
             return None
         if is_recorded:
             return self._captured_blocks(recorded)
-        # Safety: if compaction has removed events that were not captured in memory, report a gap.
-        # The segment would be incomplete.
+        # Safety: the events were not captured in memory, so they must be read from the backend. If
+        # a compaction may have removed some, return None to report a gap in the archive.
         if keyspace.compacted_revision > start.revision:
             return None
         return self._stored_blocks(read_records(keyspace.backend, start.revision + 1, end.revision))

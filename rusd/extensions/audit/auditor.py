@@ -92,8 +92,9 @@ class Auditor:
         for connection, tag, head, message in calls:
             request: Targets | bytes = self._authenticator.observable(connection, head, message)
             if audits_all:
-                # Parse the request now, within the dispatcher's time slice. Responses arrive in
-                # bursts that are not sliced, so parsing there could block the event loop.
+                # Parse the request now, while the dispatcher limits how long it runs without
+                # yielding to the event loop. Responses arrive in bursts without such a limit, so
+                # parsing the request only when its response is logged could block the event loop.
                 request = self._finder.find(path, message) if request is message else _NO_TARGETS
             if isinstance(connection, AuditedClient):
                 if audits_all and self._authenticator.user_of(connection, head):
@@ -103,8 +104,9 @@ class Auditor:
                 continue
             if client is None or connection is not client.connection or head is not last_head:
                 last_head = head
-                # An audited write can outlive its call, so its wrapper does not keep the request
-                # headers in memory. Its caller is identified now instead.
+                # A write's outcome may be logged after its call has ended. So that the request
+                # headers need not stay in memory until then, identify the caller now, and give the
+                # wrapper no headers.
                 client = AuditedClient(self, path, connection, _NO_HEADERS if audits_all else head)
                 if audits_all:
                     client.caller = self._identify(path, connection, head)
@@ -172,8 +174,9 @@ class Auditor:
             )
 
     def _add_rejection(self, caller: bytes, targets: list[bytes], outcome: bytes) -> None:
-        # Any client can cause rejections, even without an account. So all targets of one rejection
-        # together may take only as many bytes as one line's key and range end.
+        # Any client can cause rejected requests, even without an account, and could flood the audit
+        # log. So log only as many of a request's targets (such as its keys) as fit into the size
+        # limit for one key and one range end.
         sizes = accumulate(map(len, targets[:MAX_REJECTED_TARGETS]))
         count = max(1, sum(size <= 2 * MAX_FIELD_BYTES for size in sizes))
         if len(targets) > count:
@@ -204,7 +207,8 @@ class AuditedClient:
 
     __slots__ = ("__weakref__", "_auditor", "caller", "connection", "head", "path", "pending")
 
-    # The wrapper has no identity, because calls are wrapped before they are authenticated.
+    # These attributes of a client give its authenticated user. They are None here, because calls
+    # are wrapped before they are authenticated.
     identity = identify = None
 
     def __init__(

@@ -189,7 +189,9 @@ class InsightService:
             yield from self._pipeline.wait(
                 call, lambda done: sampling.callback(loop.call_later(seconds, done).cancel)
             )
-            # Copy the weights now: they double whenever the sampler drops samples.
+            # Copy each weight (the number of requests that a sample stands for) now. If another
+            # call keeps the sampler running, it may drop half of its samples and double the others'
+            # weights, which would inflate the totals of this list.
             samples = [
                 (each, each.weight) for each in self.sampler.samples if each.taken_at >= since
             ]
@@ -219,8 +221,8 @@ class InsightService:
                 client = clients[address(sample.remote)]
                 _add_sample(sample, weight, (total, group, client, users[sample.user.encode()]))
                 continue
-            # Yield to the event loop for each event, because finding its watchers costs as much as
-            # it did to notify them.
+            # This sample is a watch event. Yield to the event loop before each one, because finding
+            # its watchers costs as much as notifying them did.
             yield None
             watchers = list(self._watch_service.hub.watchers_of(sample.key))
             attributed = list(islice(chain.from_iterable(watchers), _MAX_ATTRIBUTED_WATCHERS))

@@ -82,9 +82,9 @@ class Availability:
         if rejection_status is None or path.startswith(_STATUS_METHODS):
             return None
         if path.startswith(_ADMIN_METHODS):
-            # Safety: reject admin calls until the first copy is complete, because until then there
-            # are no users to check. Anyone could add a member that gets the data later, or make
-            # this member send its password to another URL.
+            # Safety: reject admin calls until the standby has its first complete copy of the
+            # source, because until then it has no users to authenticate. Anyone could add a member
+            # that gets the data later, or make this member send its password to another URL.
             return None if self._role.state.has_copy else rejection_status
         if rejection_status is errors.STOPPED_FOLLOWING:
             # A standby that has stopped following can still be read and backed up. Only watches are

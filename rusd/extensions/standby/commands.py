@@ -122,8 +122,9 @@ class StandbyCommands:
             except StandbyError as error:
                 is_interrupted = isinstance(error, NoQuorumError)
                 if self._role.state.aborted_fences != before.aborted_fences:
-                    # The attempt was aborted. Retry only if the reason is a missing fence, as after
-                    # a leader failure. Any other abort is final, above all an operator's.
+                    # The promotion was aborted. Retry only if the reason is that the source lacks
+                    # the fence (the alarm that stops its writes), as when this cluster's leader
+                    # failed before raising it. Any other abort is final, above all an operator's.
                     is_interrupted = self._role.state.reason.endswith(NO_FENCE)
                 has_new_term = term != self._context.replica.raw.term
                 if request.timeout_ms or not (is_interrupted and has_new_term):
@@ -191,8 +192,8 @@ class StandbyCommands:
         monitor = self._monitor
         source = await monitor.observe()
         if not await context.wait_until(lambda: not monitor.are_passwords_outdated, CALL_TIMEOUT_S):
-            # Copy the passwords here instead of waiting longer for the leader's job, which pauses
-            # after each snapshot that it downloads.
+            # The leader's background job has not copied the source's passwords in time, perhaps
+            # because it sleeps after each snapshot download. Copy them here instead.
             await copy_passwords(context, monitor)
         if monitor.are_passwords_outdated:
             raise StandbyError(
@@ -351,7 +352,8 @@ class StandbyCommands:
 
     async def _follow_promoted_standby(self, state: pb.State, request: pb.FollowRequest) -> None:
         if state.fence == request.fence:
-            # This cluster has already accepted a request with this fence, so this is a retry.
+            # The fence ID is unique to one promotion attempt. This cluster has already accepted a
+            # request with this ID, so this one is a retry, and nothing is left to do.
             return
         if request.fence not in self._role.fences():
             raise StandbyError("its fence was disarmed, so it may have accepted writes")
@@ -395,9 +397,10 @@ class StandbyCommands:
             except (StatusError, KeyspaceError) as error:
                 if isinstance(error, StatusError) and error.details != errors.COMPACTED:
                     raise
-                # The revision is compacted, so the keys cannot be compared. A reseeding would
-                # compare only the history that is left, which is not enough to trust another
-                # cluster. So require the same source as before, and a standby that has not stopped.
+                # The revision is compacted, so the keys cannot be compared. Copying a new snapshot
+                # would check only the history that is left, which is too little to trust another
+                # cluster. So require the same source as before, and a standby that has not stopped
+                # following it.
                 if state.phase == pb.STOPPED:
                     raise StandbyError(
                         f"revision {revision} is compacted, so the histories cannot be compared;"

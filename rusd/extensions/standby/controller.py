@@ -329,9 +329,8 @@ class StandbyController:
                 await self.renewals.read_baselines(source)
             await copy_quotas(context, state, source)
         self._problems.pop("leases and compactions", None)
-        # Pause for a multiple of the time that this round took, to limit the load on the source.
-        # Much of that time was spent in this cluster, so the source is busy for less than a tenth
-        # of the time.
+        # Sleep for a multiple of the time that this round of copying took, so that the source
+        # spends only a small fraction of its time on the standby's requests.
         pause_s = _PAUSE_PER_BUSY_S * (self._now() - started_at)
         listing_s = len(context.applied.lessor) / _LISTED_LEASES_PER_S
         await asyncio.sleep(max(POLL_INTERVAL_S, pause_s, listing_s))

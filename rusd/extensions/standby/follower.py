@@ -190,8 +190,8 @@ class EventFollower:
     async def _receive(self, source: Observation) -> None:
         await self._wait_for_room()
         while True:
-            # Read a single segment first. Its size determines how many segments fit into the buffer
-            # at once.
+            # A large backlog of revisions is read in segments, with one watch each. Read a single
+            # segment first: its size shows how many can be buffered, and so read, at once.
             count = 1
             while self._backlog():
                 largest = await self._receive_segments(source, count)
@@ -220,10 +220,11 @@ class EventFollower:
             if error.details != errors.COMPACTED:
                 raise
             raise _SeedRequiredError(f"the source has compacted revision {last.number}") from None
-        # If the event is a delete, the key must be absent at that revision, unless a later event of
-        # the same revision has created it again.
+        # `kv` is from the last event received. If that is a delete, the source must lack the key at
+        # that revision, unless a later event of the same revision has created it again.
         is_deleted = all(each.create_revision == last.number for each in found)
-        # Safety: a restored source may have other data at the same revision.
+        # Safety: if the source was restored from a backup, it may have other data at the same
+        # revision. Following it further would mix two histories, so raise a conflict.
         if not (list(found) == [kv] if kv.version else is_deleted):
             raise _differing_revision(last.number)
         return last.number + 1
@@ -231,8 +232,8 @@ class EventFollower:
     def _backlog(self) -> int:
         """Returns the number of revisions to read in segments; 0 if one watch will do."""
         source = self._monitor.latest
-        # Only etcd (`source.state` is None) needs segments. rusd does not limit the rate at which a
-        # watch catches up.
+        # Only etcd (`source.state` is None) limits the rate at which a watch catches up, so only
+        # its backlog is split into segments with one watch each. For rusd, one watch will do.
         backlog = source.revision - self._last.number if source and source.state is None else 0
         return backlog if backlog > _SEGMENT_REVISIONS else 0
 
@@ -289,11 +290,12 @@ class EventFollower:
         if not (is_own_complete and any(event.type == Event.DELETE for event in theirs)):
             own = _puts(own)
             theirs = _puts(theirs)
-        # If the event lists were cut at `_COMPARED_EVENTS`, removed deletes also change how many
-        # puts each list has. Compare only their common length.
+        # A long event list is cut off at `_COMPARED_EVENTS`. If one side has lost its deletes to a
+        # compaction, more puts fit before its cutoff, so compare only the length that both have.
         if max(len(events), len(self._last.events)) >= _COMPARED_EVENTS:
             own, theirs = own[: len(theirs)], theirs[: len(own)]
-        # Safety: a restored source may have other data at the same revision.
+        # Safety: if the source was restored from a backup, it may have other events at the same
+        # revision. Following it further would mix two histories, so raise a conflict.
         if own != theirs:
             raise _differing_revision(self._last.number)
 

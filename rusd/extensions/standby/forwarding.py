@@ -173,8 +173,8 @@ class WriteRouter:
                     if (outcome := await self._forward(request, must_check_auth)) is not None:
                         return outcome
                 except (*EXPECTED_ERRORS, *_UNCONFIRMED_ERRORS):
-                    # The attempt may have failed because the source has enabled auth, so the next
-                    # one observes the source first.
+                    # Forwarding may have failed because the source has enabled auth, so the next
+                    # attempt first reads the source's auth status.
                     must_check_auth = True
                     pause_s = next(backoff)
             if now() - waiting_since > HOLD_TIMEOUT_S and version == role.state.version:
@@ -209,8 +209,9 @@ class WriteRouter:
         if monitor.is_auth_outdated or context.role.state.phase == pb.PROMOTING:
             return None
         if member.is_logged_in and not context.auth_version[1]:
-            # This member had to log in, so the source has just enabled auth. Observe that, and let
-            # the caller retry.
+            # This member had to log in to the source, but its own copy has auth disabled, so the
+            # source has just enabled auth. Read the source's new state, and return None to retry
+            # the write later, because its client has not been authenticated.
             await monitor.observe()
             return None
         if context.auth_version[1]:

@@ -78,8 +78,9 @@ async def copy_compaction(context: StandbyContext, member: RemoteMember) -> None
     if low >= high or not await _is_compacted(member, low):
         return
     if await _is_compacted(member, high):
-        # The source has compacted beyond this copy's revision, so the standby may have to reseed.
-        # Keep the local history, which is then the only copy of those revisions.
+        # The source has compacted beyond this standby's revision, so the standby may have to copy a
+        # new snapshot. Do not compact here: the local history is now the only copy of those
+        # revisions.
         return
     while high - low > 1:
         middle = (low + high) // 2

@@ -198,8 +198,9 @@ class RemoteMonitor:
             self._primary_revisions.append(_LagSample(source.revision, started_at))
         self._responded_at = self._now()
         self._is_failing = False
-        # Safety: clear the rejection of the credentials only if none has arrived since this
-        # observation began. A slow successful response may predate that rejection.
+        # Safety: `_is_rejected` records that the source has rejected this member's credentials.
+        # Clear it only if no rejection has arrived since this call began, because a slow successful
+        # response may be older than that rejection.
         if self._rejection_count == earlier_rejections:
             self._is_rejected = False
         self.auth_version = max(self.auth_version, source.auth_version or self.auth_version)
@@ -266,7 +267,9 @@ class RemoteMonitor:
         auth enabled: then it stays readable by its users, as it does while the source is down.
         """
         own = self._context.auth_version
-        # Safety: a standby must not serve with permissions that the primary has revoked.
+        # Safety: a standby must not serve with permissions that the primary has revoked. An auth
+        # version is (auth revision, is enabled). If the source rejects this member's credentials
+        # while auth is disabled here, assume that the source has enabled it.
         is_newer = self.auth_version > own or (self._is_rejected and not own[1])
         return self._context.role.is_standby and is_newer
 

@@ -46,9 +46,9 @@ async def promote(context: StandbyContext, monitor: RemoteMonitor) -> None:
     """
     state = context.state()
     keyspace = context.keyspace
-    # 1. Fence the source, but only in the Raft term in which the promotion began. A later leader
-    # must not raise the fence again: the operator may have disarmed it while this cluster had no
-    # quorum.
+    # 1. Fence the source: raise the alarm that stops its writes. Do so only in the Raft term in
+    # which the promotion began. A later leader must not raise the alarm again, because the operator
+    # may have disarmed it while this cluster had no quorum.
     if state.term == context.replica.raw.term:
         member = monitor.member or (await monitor.observe(with_auth=False)).member
         try:
@@ -79,8 +79,8 @@ async def promote(context: StandbyContext, monitor: RemoteMonitor) -> None:
     if listed != set(context.applied.lessor.ids()):
         raise StandbyError("this cluster's leases differ from the source's")
     await copy_quotas(context, state, source)
-    # 4. Check that the source has not changed meanwhile. etcd's fence does not stop auth changes,
-    # and an operator can disarm it.
+    # 4. Check that the source has not changed meanwhile. The fence, the alarm that stops the
+    # source's writes, does not stop auth changes on etcd, and an operator can disarm it.
     final = await monitor.observe()
     _require_fence(state, final)
     if final.has_fragile_fence and any(alarm.alarm == rpc.NOSPACE for alarm in final.alarms):
@@ -93,11 +93,11 @@ async def promote(context: StandbyContext, monitor: RemoteMonitor) -> None:
     if final.auth_version != context.auth_version:
         check_change_under_fence(context, state, final)
     if final.auth_version != context.auth_version or monitor.are_passwords_outdated:
-        # Copying the passwords needs a whole snapshot of the source. Abort instead of holding the
-        # clients' writes for that long.
+        # Copying the passwords needs a whole snapshot of the source. Client writes are blocked
+        # during a promotion, so abort it instead of blocking them for that long.
         raise SwitchoverError("the source's users or roles have just changed; try again")
-    # 5. Commit the promotion. This restarts every lease at its full TTL, and releases the held
-    # calls.
+    # 5. Commit the promotion. This restarts every lease at its full TTL, and lets the client calls
+    # proceed that have been waiting since the promotion began.
     index = keyspace.consistent_index.log_index
     await context.transition(
         state,

@@ -69,8 +69,9 @@ class SourceReads:
         while role.state.phase != pb.STOPPED and now() < deadline:
             if role.is_writable:
                 return None
-            # Only a standby can confirm its source. A fenced primary keeps the reads waiting,
-            # because it cannot know whether its standby has taken over.
+            # A standby may serve linearizable reads once it has confirmed its state with its
+            # source. A fenced primary (its writes were stopped for a promotion) keeps them waiting,
+            # because its standby may have taken over and accepted newer writes.
             with suppress(StandbyError):
                 if role.is_standby and await self._confirm_source(deadline - now()):
                     return None

@@ -244,7 +244,9 @@ class RemoteMember:
             except StatusError as error:
                 if error.code != "UNIMPLEMENTED":
                     raise
-            # Safety: rusd without the extension must not be fenced and followed as if it were etcd.
+            # Safety: rusd with its standby extension off also responds with UNIMPLEMENTED, and must
+            # not be taken for etcd. Once a promotion had raised its alarm there, it would reject
+            # the reads below, so the alarm would never be disarmed.
             await self._require_etcd()
             self._may_be_rusd = False
         auth_version = None
@@ -256,8 +258,8 @@ class RemoteMember:
             self._drop_unneeded_token(auth.enabled)
         header = (await self.call(methods.RANGE, _LINEARIZABLE_READ, self._probe_timeout_s)).header
         self._member_id = header.member_id
-        # Request the status only after the linearizable read, so that it includes every fence that
-        # was raised before the read.
+        # Request the status only after the linearizable read, so that it shows every alarm that was
+        # raised before the read, including one with which a promotion stops writes.
         status = await self.call(methods.STATUS, rpc.StatusRequest(), self._probe_timeout_s)
         self._require_same_member(status.header)
         alarms: Sequence[rpc.AlarmMember] = ()

@@ -43,8 +43,8 @@ async def stage_snapshot(context: StandbyContext, monitor: RemoteMonitor) -> Non
     """
     state = context.state()
     if state.seed.staged_chunks:
-        # An earlier attempt has staged chunks of another snapshot. Entering SEEDING again discards
-        # them, and the job then starts over.
+        # An earlier attempt has stored part of another snapshot in the replicated state. Entering
+        # the SEEDING phase again discards that part, and this job then starts over.
         await context.transition(state, pb.SEEDING, reason=state.reason)
         return
     source = await monitor.observe()
@@ -76,8 +76,9 @@ async def _stage(context: StandbyContext, state: pb.State, source: Observation, 
         for first in range(0, len(leases), context.seed_limits.max_chunk_items):
             ttls = dict(leases[first : first + context.seed_limits.max_chunk_items])
             await stager.stage(pb.Chunk(leases=pb.Leases(ttls=ttls)))
-        # The source has compacted these deletes, so their true revisions are unknown. Record them
-        # at the revision after this copy's, which the installed snapshot compacts too.
+        # `deleted` has the local keys that the source has deleted. The source has compacted those
+        # deletes, so their true revisions are unknown. Record them at the next local revision,
+        # which is compacted anyway once the snapshot is installed.
         copied = keyspace.revision
         await stager.add_records(
             pb.Record(

@@ -80,8 +80,8 @@ class StandbyService:
             client.fail(tag, errors.REQUEST_TOO_MANY_REQUESTS)
         else:
             self._running_checks += cost
-            # The command may outlive its call. Keep only a copy of the request without unknown
-            # fields, so that their memory is freed.
+            # The command may keep running after its gRPC call has ended. Pass it a copy of the
+            # request without unknown protobuf fields, so that it does not keep their memory in use.
             request.DiscardUnknownFields()
             self._tasks.start(self._serve(client, tag, handler, copy(request), cost))
 

@@ -92,8 +92,9 @@ class RenewalDetector:
 
     def _record_readings(self, source: Observation, readings: dict[int, _Reading]) -> None:
         for lease, reading in readings.items():
-            # This member may have forwarded a renewal since the TTL was read, so keep the later of
-            # the two times.
+            # A baseline is the latest time at which the lease is known to have been renewed on
+            # etcd. This member may have forwarded a renewal since the TTL was read, so keep the
+            # later of the two times.
             forwarded_at = self._baselines[lease].time if lease in self._baselines else -inf
             self._record({lease: _Baseline(max(reading.latest, forwarded_at), source.term)})
 
@@ -107,8 +108,9 @@ class RenewalDetector:
             return {}
         ttls, renewed, recent = await self._compare(source, self._lessor.ids())
         if renewed or recent:
-            # Watch the suspicious leases for a while, and compare them again. The wait also lets a
-            # client that has just moved to this cluster renew its lease here.
+            # Clients may be renewing these leases directly on etcd, bypassing this cluster. Wait,
+            # and check them again. The wait also lets a client that has just moved to this cluster
+            # renew its lease here.
             await asyncio.sleep(_OBSERVATION_S)
             _, renewed, _ = await self._compare(source, sorted(renewed | recent))
         if (await self._monitor.observe(with_auth=False)).term != source.term:
@@ -136,8 +138,9 @@ class RenewalDetector:
         recent: set[int] = set()
         for first in range(0, len(leases), _LEASES_PER_PEER_CALL):
             readings = await self._read(source, leases[first : first + _LEASES_PER_PEER_CALL])
-            # Fetch the members' baselines only after reading the TTLs. They then include every
-            # forwarded renewal that the TTLs show, so none is blamed on another client.
+            # Each member records when it last forwarded a lease's renewal to etcd (a baseline).
+            # Fetch those records only after reading the TTLs, so that they include every forwarded
+            # renewal that the TTLs show, and none is blamed on a direct client of etcd.
             members = [*await self._peer_baselines(readings), self._baselines]
             now = self._now()
             for lease, reading in readings.items():
@@ -224,15 +227,17 @@ async def hold_inherited_leases(context: StandbyContext, monitor: RemoteMonitor)
             ending = (x.id for x in held.values() if lessor.seconds_left(x) < POLL_INTERVAL_S)
             due = list(islice(ending, MAX_LEASES_PER_UPDATE))
             silent_since = min(silent_since, now())
-            # Errors are expected, because the operator is told to stop the fenced etcd after the
-            # promotion. Each lease is then released below, after a whole TTL without a response.
+            # Errors are expected, because the operator is told to stop the old etcd after the
+            # promotion. Once etcd has been silent for a lease's whole TTL, the code below lets that
+            # lease expire normally.
             with suppress(*EXPECTED_ERRORS):
                 member = (await monitor.observe(with_auth=False)).member
                 found = await member.describe_leases(due)
                 silent_since = inf
                 for lease in (held[x] for x in due):
-                    # Safety: a lease that is still alive on the fenced etcd must not expire here,
-                    # because its holder may be renewing it there and believe that it has its lock.
+                    # Safety: the old etcd still renews leases after the promotion. A lease that is
+                    # alive there must not expire here, or a second client could take a lock that
+                    # its owner believes it still has. So extend it by its TTL on etcd.
                     if lease.id in found and found[lease.id].TTL >= 0:
                         lease.expires_at = max(lease.expires_at, now() + found[lease.id].TTL)
                     else:
@@ -242,8 +247,9 @@ async def hold_inherited_leases(context: StandbyContext, monitor: RemoteMonitor)
                 held.pop(lease.id).holds -= 1
             await asyncio.sleep(POLL_INTERVAL_S)
     finally:
-        # This job is also cancelled by the next switchover. etcd may just have renewed any lease
-        # that is still held, so give each a full TTL before releasing it.
+        # `held` has the leases that this job still keeps from expiring when it is cancelled, as
+        # when this cluster becomes a standby again. A client may just have renewed any of them on
+        # the old etcd, so give each a full TTL before it may expire here.
         for lease in held.values():
             lease.expires_at = max(lease.expires_at, now() + lease.ttl)
             lease.holds -= 1

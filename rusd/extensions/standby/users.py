@@ -32,7 +32,8 @@ async def _read_permissions(member: RemoteMember) -> tuple[list[User], list[Role
 
     async def read_role(name: str) -> Role:
         found = await member.call(methods.ROLE_GET, rpc.AuthRoleGetRequest(role=name))
-        # RoleGet reports a permission for the root role that is not stored, so do not copy it.
+        # For the root role, RoleGet reports an implicit permission that the source does not store.
+        # Leave it out, so that the copy equals the stored role.
         return Role(name=name.encode(), keyPermission=() if name == ROOT else found.perm)
 
     users = (await member.call(methods.USER_LIST, rpc.AuthUserListRequest())).users
@@ -75,7 +76,8 @@ def needs_passwords_first(context: StandbyContext, monitor: RemoteMonitor) -> bo
     own_revision, was_enabled = context.auth_version
     revision, is_enabled = monitor.auth_version
     hashes_revision = context.role.state.outdated_passwords_revision or own_revision
-    # Safety: enabling authentication before the password hashes are copied could lock out root.
+    # Safety: if the standby enabled authentication before it has copied the password hashes, and
+    # then lost its source, it could not check root's password, and root would be locked out.
     return is_enabled and not was_enabled and hashes_revision < revision
 
 
@@ -159,7 +161,8 @@ class UserPoller:
         """Implements `RoleAvailability.poll_users`."""
         started_before = self._last_started
         async with self._lock:
-            # Safety: a poll that began before this login may have missed a password change.
+            # Safety: reuse another login's poll of the source only if it began after this login
+            # arrived. An earlier poll may have missed a password change.
             if self._last_finished > started_before:
                 return
             self._last_started += 1
@@ -195,17 +198,18 @@ def accepts_token(
     context: StandbyContext, monitor: RemoteMonitor, login: AuthIdentity, path: bytes
 ) -> bool:
     """Implements `RoleAvailability.accepts_token`."""
-    # Safety: a token from before the source's latest auth change may have been issued for a
-    # password that has since been changed.
+    # Safety: accept a token without restrictions only if it is no older than the source's latest
+    # auth change. An older one may have been issued for a password that has since been changed.
     if login.revision >= _newest_revision(context, monitor):
         return True
     if path == methods.KEEP_ALIVE.path.encode():
         # Accept an older token for lease renewals, or a change to another user would cost this
         # client its locks.
         return True
-    # While the source is unreachable, accept root's token, as `log_in_to_primary` accepts root's
-    # login. A member without a source forwards no writes.
+    # While the source is unreachable, accept root's outdated token, so that an operator can still
+    # promote this standby. The token cannot change the source's data, because this member then
+    # forwards no writes.
     is_cut_off = _source_for_logins(context, monitor) is None
-    # Safety: the source has not verified this login's password, so the token is accepted only for
-    # root, and only while the source is unavailable.
+    # Safety: the password behind this outdated token may have been changed on the source since, so
+    # the token is accepted only for root, and only while the source is unavailable.
     return is_cut_off and context.applied.auth_store.is_root(login)

@@ -63,7 +63,8 @@ def etcd_hash(keyspace: Keyspace, revision: int, compacted: int) -> Steps[int]:
     first step.
     """
     kept_from = REVISION_STRUCT.pack(compacted + 1, 0)
-    # Open both scans before the first pause, so that they see the same state of the backend.
+    # Open both scans before this generator first yields, so that no write can come between them and
+    # they see the same state of the backend.
     first_pass = read_events(keyspace.backend, 0, revision)
     second_pass = read_records(keyspace.backend, 0, revision)
     replaced: set[bytes] = set()

@@ -72,8 +72,9 @@ class GcsAzureStore:
         self._timeouts = timeouts
         self._calls = CallRunner()
         self._secrets = _check_environment(location.scheme)
-        # obstore cannot observe an upload's progress, so each request that sends data gets as much
-        # time as a part needs on a slow link.
+        # obstore, the client library, cannot observe an upload's progress, so a slow upload looks
+        # like a stalled one. Each request that sends data therefore gets as much time as its data
+        # needs on a slow link.
         upload_s = timeouts.response_s(_PART_BYTES)
         self._download_client = self._create_client(timeouts.stall_s, retry_s=0)
         self._put_client = self._create_client(timeouts.response_s(4 * CHUNK_BYTES), retry_s=0)

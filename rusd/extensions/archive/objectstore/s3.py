@@ -234,7 +234,8 @@ class S3Store:
         if self._has_conditional_put:
             try:
                 self._http.call(
-                    # Another writer may have created the object since the check.
+                    # If-None-Match makes the PUT fail instead of overwriting an object that another
+                    # writer has created since the HEAD request above.
                     BucketRequest("PUT", key, headers={"If-None-Match": "*"}, body=data)
                 )
                 return
@@ -293,8 +294,8 @@ class S3Store:
             # Check whether the object exists.
             with suppress(S3RejectedError):
                 headers = self._call(BucketRequest("HEAD", upload.key), retry_s)
-                # Safety: only this upload's random marker proves success. The object may be another
-                # writer's.
+                # Safety: the object may be another writer's. It is this upload's only if its
+                # metadata has the random marker that was sent when the upload began.
                 if headers.get(_UPLOAD_MARKER) == upload.marker:
                     return
             raise

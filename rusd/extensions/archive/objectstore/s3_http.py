@@ -164,7 +164,8 @@ class S3Http:
         if not endpoint:
             region = region or self._region
             endpoint = f"https://s3.{region}.amazonaws.com{'.cn' * region.startswith('cn-')}"
-            # Amazon's wildcard certificate does not cover a bucket name with dots.
+            # The "virtual" style puts the bucket name into the host name. Do not choose it for a
+            # name with dots, which Amazon's wildcard certificate does not cover.
             if style == "auto" and self._bucket.replace("-", "").isalnum():
                 style = "virtual" if self._bucket == self._bucket.lower() else "path"
         if style == "virtual":
@@ -190,7 +191,8 @@ class S3Http:
         signed = AWSRequest(request.method, url, headers, request.body)
         S3SigV4Auth(credentials, "s3", region).add_auth(signed)
         # urllib3 applies the connect timeout to each block that it sends, and the read timeout to
-        # each block that it receives.
+        # each block that it receives. The read timeout must also cover the time in which a sent
+        # body still drains from network buffers, so it grows with the body's size.
         read_s = self._timeouts.response_s(len(request.body)) + request.processing_s
         with self._mapping_errors(request, credentials):
             raw = self._pool.urlopen(

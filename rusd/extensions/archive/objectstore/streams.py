@@ -50,7 +50,8 @@ class ChunkWriter:
             capacity = self.chunk_bytes - len(self.pending)
             self.pending += rest[:capacity]
             rest = rest[capacity:]
-            # A chunk that fails stays pending, so that no later chunk can take its place.
+            # Clear `pending` only after the chunk was written. If the write raises, the chunk stays
+            # pending, so that a later chunk cannot take its place and leave a hole in the data.
             if len(self.pending) == self.chunk_bytes:
                 self._write_chunk(bytes(self.pending))
                 self.pending.clear()
