@@ -58,7 +58,8 @@ def _refuse_earlier_data(data: Path, wal: str) -> None:
     # that directory after a finished one. A conversion writes no log entry, so an entry in rusd's
     # WAL proves that a member has run on the data.
     frames = read_intact_frames(last_wal_directory(data, wal))
-    # Safety: only the remains of an interrupted conversion may be overwritten.
+    # Safety: existing data of rusd may be overwritten only if an interrupted conversion left it.
+    # Any other data may have writes that etcd's snap/db lacks.
     is_interrupted = exists(renamed_snap) and not any(entries for entries, _ in frames)
     if any(list_directory(renamed_snap)) or (has_rusd_data(data) and not is_interrupted):
         raise OSError(
@@ -87,8 +88,9 @@ def _convert_locked(data: Path, wal: Path, log: Logger) -> None:
         identity, last_index = read_initial_wal(wal)
         with BackupReader(db) as backup:
             if backup.database.meta_page_error is not None:
-                # The intact meta page may be the older of the two, and so describe the database
-                # before etcdutl applied --bump-revision.
+                # One of bbolt's two meta pages is corrupt. Do not fall back to the intact one: it
+                # may be the older, and describe the database before etcdutl applied
+                # --bump-revision.
                 raise backup.database.meta_page_error
             applied = backup.meta().get(schema.CONSISTENT_INDEX, b"")
             if int.from_bytes(applied, "big") > last_index:
@@ -98,8 +100,8 @@ def _convert_locked(data: Path, wal: Path, log: Logger) -> None:
             for path in (*list_directory(wal, "*.log"), *list_directory(wal, IDENTITY_FILE)):
                 # An earlier conversion, which crashed or was undone, has left this file of rusd.
                 path.unlink()
-                # The new WAL gets another ID. If a crash brought an old segment back, the member
-                # would find two IDs and refuse to start.
+                # Make each deletion durable. The new WAL gets another ID, so if a crash brought an
+                # old segment back, the member would find two IDs and refuse to start.
                 sync_directory(wal)
             clear_divergence(data)
             clear_corruption_mark(data)

@@ -112,8 +112,9 @@ class OpenBackup:
     def _start_worker(self, checkpoint: Path) -> None:
         @self._cleanup.callback
         def release_files() -> None:
-            # Deleting the SST files in steps avoids delaying WAL fsyncs. If that fails, the
-            # remaining files are deleted together with the temporary directory.
+            # Freeing many disk blocks at once can delay the WAL's fsyncs, so delete the
+            # checkpoint's SST files gradually. If that fails, the remaining files are deleted
+            # together with the temporary directory.
             with suppress(OSError):
                 release_table_files(checkpoint)
 

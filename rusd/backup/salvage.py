@@ -210,7 +210,8 @@ class _SalvagedDatabase:
         if self._state_reader.has_gap(QUOTA_ROW_PREFIX, QUOTA_ROW_PREFIX + b"\xff"):
             self._report.losses.append("prefix quotas may be missing or obsolete")
         self._repair_leases()
-        # Safety: the stored totals reveal rows that are lost even though every checksum is valid.
+        # Safety: rows can be missing even though every checksum is valid. To report such a loss,
+        # count the salvaged keys and leases, and compare them with the totals in the database.
         self._check_totals()
 
     def _check_totals(self) -> None:

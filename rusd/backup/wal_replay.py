@@ -57,8 +57,9 @@ def replay_wal(
     if not applied or (applied_entry is not None and applied_entry.term != term):
         blocker = blocker or "they do not continue the tables"
     if not blocker:
-        # If the tables contain some requests of the next entry, that entry is committed even if the
-        # WAL's commit index is lower: a member applies only committed entries.
+        # `requests` counts how many requests of the entry after `applied` are already in the
+        # database. If there are any, that entry is committed even if the WAL's commit index is
+        # lower, because a member applies only committed entries.
         commit = max(log.commit, applied + bool(requests))
         blocker = _apply_entries(
             log, log.last_index if include_uncommitted else commit, tables, lost_values
@@ -100,8 +101,8 @@ def _apply_entries(
             return "they are not known to be committed (see --include-uncommitted)"
         if entry.term < keyspace.consistent_index.term:
             return "they do not continue the tables"
-        # Other kinds of entries change only the membership or the epochs. They can be skipped,
-        # because a restore replaces both.
+        # An entry that is not NORMAL changes the membership or marks the start of a leader's term.
+        # Skip it: restoring the salvaged snapshot creates a new cluster, which keeps neither.
         if entry.kind != EntryKind.NORMAL:
             is_only_voter &= entry.kind != EntryKind.CONF_CHANGE
             applier.finish_entry(entry.term, index)

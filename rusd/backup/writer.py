@@ -36,14 +36,16 @@ def export(checkpoint: Path, target: BinaryIO, on_size: Callable[[int], object])
     `on_size` is called with the file's size in bytes before the first byte is written. Raises
     CorruptBackendError if data that the snapshot needs is corrupt or lost, ExportError and OSError.
     """
-    # `live_files` raises if the MANIFEST is corrupt. RocksDB may silently open an older state then.
+    # Call `live_files` only to check RocksDB's MANIFEST: it raises if that file is corrupt. RocksDB
+    # itself may silently open an older state instead, and the backup would lack recent writes.
     live_files(checkpoint)
     with open_read_only(checkpoint) as tables:
         membership = Membership.load(tables.state)
         if membership is None:
             raise ExportError("the checkpoint has no cluster membership")
         lease_count = sum(1 for _ in scan_prefix(tables.state, ROW_PREFIX))
-        # `measure` reads these items to their end, so corruption is found before the first byte.
+        # Verify the data during the first pass, in which `measure` reads all items to compute the
+        # file's layout. Corruption is thus found before the first byte is written to `target`.
         verified_items = to_bucket_items(scan_and_verify(tables, lease_count))
         layout = measure(_buckets(tables, membership, verified_items))
         on_size(layout.size)

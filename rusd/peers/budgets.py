@@ -165,8 +165,8 @@ class LoopTimeBudget:
             connection.process_frames()
             spent = monotonic() - started_at
             self._next_slice_at = self._loop.time() + max(spent / self._fraction, _MIN_PAUSE_S)
-        # Clear the timer only now, so that an `enqueue` from inside `process_frames` does not start
-        # one.
+        # Clear `_timer` only now. `process_frames` may call `enqueue`, which would otherwise start
+        # a timer before `_next_slice_at` has been moved forward.
         self._timer = None
         if self._queue:
             self._timer = self._loop.call_at(self._next_slice_at, self._run_next)

@@ -453,8 +453,9 @@ class PeerConnection(asyncio.Protocol):
         time_budget = self._time_budget
         handler = None
         try:
-            # Loop because the handshake replaces the handler. The new handler gets the frames that
-            # follow the hello immediately, unless it must wait for a different time budget.
+            # Loop because the handshake replaces the handler, and the new handler must get the
+            # frames that arrived together with the handshake. Stop if the connection has also moved
+            # to another budget of event loop time: it must then wait for its turn there.
             while (
                 self._is_delivering
                 and handler is not self._handler

@@ -372,7 +372,8 @@ class PeerAcceptor:
         ):
             connection.pause()
             connection.is_reverse = True
-            # Hand the connection to `request_reverse_connection`. If its caller never uses the
+            # This member could not dial the peer, and asked the peer to connect instead. Hand the
+            # connection to the waiting `request_reverse_connection`. If its caller never uses the
             # connection, the handshake deadline closes it.
             waiter.set_result(connection)
             return

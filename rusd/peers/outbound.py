@@ -158,8 +158,8 @@ class RemotePeer:
                 reason = str(error)
         raise PeerUnreachableError(f"member {self.member:x}: {reason}")
 
-    # Reverse connections, which the remote member opens when this member cannot dial it, or the
-    # other way round.
+    # Reverse connections. If only one of two members can dial the other, it also opens the
+    # connections that the other member would normally open.
 
     async def request_reverse_connection(self, purpose: int) -> PeerConnection:
         """Asks the remote member, which cannot be dialed, to open a connection to this member
@@ -371,8 +371,9 @@ class PeerLink:
             connected_at is None
             or self._loop.time() - connected_at < peer.context.limits.max_backoff
         ):
-            # The member is not connected, or connected only just now. A member that has just
-            # started dials before it listens, so a direct dial may still succeed.
+            # Asking for a reverse connection needs an inbound connection from the member. If that
+            # is very recent, wait too: a member that has just started dials before it listens, so a
+            # direct dial may still succeed.
             return
         with suppress(OSError, HandshakeRejectedError):
             self._attach(await peer.request_reverse_connection(self._connection_type))

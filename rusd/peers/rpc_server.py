@@ -64,8 +64,8 @@ class RpcDispatcher:
         queue = self._queue_of(call)
         scheduler = self.context.scheduler
         if self.member and self._is_queue_full(queue):
-            # Reject the call instead of pausing a member's connection. A pause would also stop the
-            # Raft messages for which the running calls wait.
+            # The queue is full. Reject the call instead of ceasing to read from the member's
+            # connection, which also carries the Raft messages that the running calls wait for.
             self._send(RpcResponse(call.number, error="too many calls are waiting"))
         elif queue.calls or not self._has_capacity(queue) or not scheduler.try_start_call():
             queue.calls.append((call, handler, self._loop.time()))

@@ -177,8 +177,8 @@ class PeerTransport:
         protocol_factory = with_optional_tls(
             self._acceptor.create_connection, secure, plain, self._limits.hello_timeout
         )
-        # Accept one connection at a time. Real peers are few, and a flood that was accepted faster
-        # would evict their pending handshakes.
+        # Accept one connection at a time. Only a limited number may wait for their handshake, so a
+        # flood that was accepted faster would evict real peers before they finish theirs.
         listener = Listener(host, port, protocol_factory, fd_quota, max_accepts=lambda: 1)
         await listener.start()
         self._listeners.append(listener)
@@ -378,7 +378,9 @@ class PeerTransport:
             return True
         if hello.process in (0, peer.control.connection.remote_process):
             return True
-        # Safety: a clone must not displace the member that it was copied from.
+        # Safety: two processes claim the same member ID, so one may run on a copy of the other's
+        # disk. Keep the connected process if the member's registered peer URLs point to it, or a
+        # copy could displace the real member.
         if peer.outranks(hello.peer_urls):
             return False
         # Forget where the previous process was reached, so that the member's registered URLs are
@@ -425,7 +427,8 @@ class PeerTransport:
     def _check_connections(self) -> None:
         interval = self._limits.ping_interval
         now = self._loop.time()
-        # If this process was paused, the silence on its connections is not the peers' fault.
+        # A check that runs very late means that this process was suspended or starved of CPU. The
+        # silence on its connections is then not the peers' fault, so restart their timeouts.
         late = now - self._last_check_at > _PAUSE_THRESHOLD_INTERVALS * interval
         self._last_check_at = now
         for connection in list(self._context.connections):

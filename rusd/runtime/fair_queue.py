@@ -50,8 +50,9 @@ class StepTimer:
         cpu_before_s = self._cpu_s
         self._cpu_s = thread_time()
         self.now = now
-        # A short step cannot contain a long pause, so its elapsed time is used. That also keeps
-        # real CPU time out of simulations, where steps take no time.
+        # The OS may have suspended the process during a long step, so count only its CPU time. A
+        # short step cannot hide a long suspension, so count its elapsed time. That also keeps
+        # simulations deterministic: their clock stands still during a step, unlike CPU time.
         return elapsed_s if elapsed_s < _MIN_PAUSE_S else self._cpu_s - cpu_before_s
 
 
@@ -108,9 +109,10 @@ class _Share:
         return child
 
     def charge(self, key: object, cost_s: float) -> "_Share | None":
-        # Advance the virtual time with every charge. Otherwise an endless series of new
-        # connections, each with its head start, would starve the old ones. The step is less than a
-        # fair share, so the virtual time does not overtake the busy children.
+        # New children start just before `_virtual_time_s`, and the least charged child goes first.
+        # So advance that time with every charge, or a stream of new connections would starve the
+        # old ones. It advances by less than an equal share, so it does not overtake the busy
+        # children.
         self._virtual_time_s += cost_s / (2 * len(self._heap) + 2)
         child = self.children.get(key)
         if child is not None:

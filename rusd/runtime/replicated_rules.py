@@ -28,8 +28,8 @@ class KeyCountRules:
     """How many existing keys one request adds to a new quota's usage: a few milliseconds."""
 
 
-# These limits decide which requests count as large. Only a large request stores its deletes as
-# tombstone blocks.
+# These limits decide which requests count as large. A large request is applied in steps, and may
+# store its deletes as tombstone blocks: rows that each list many deleted keys.
 
 MAX_SMALL_TXN_SCANNED_BYTES = 8 << 20
 """A transaction that compares or sorts by more stored bytes runs in steps."""
@@ -48,8 +48,9 @@ The same limit applies to a write batch. All other values are part of their log 
 limited anyway.
 """
 
-# The size of tombstone blocks is a replicated rule because a bulk delete that is replayed after a
-# crash must overwrite exactly the blocks that it had staged.
+# A tombstone block is a row that lists many keys of a large delete, and is written before the
+# delete commits. Its size must never vary, because a delete that is replayed after a crash must
+# overwrite exactly the blocks that the first attempt wrote.
 
 MAX_BLOCK_KEY_BYTES = 1 << 20
 """Approximate limit on the total size of the keys in one tombstone block."""
@@ -96,7 +97,8 @@ Unlike other keys, it may be created from the reserve, because a cluster can fil
 first compaction.
 """
 
-# The format of the fences with which a standby cluster stops writes on its source.
+# The format of a fence: a special CORRUPT alarm that a standby cluster raises on the cluster that
+# it copies, to stop the writes there before it takes over.
 
 FENCE_RANDOM_BITS = 36
 FENCE_GENERATION_BITS = 8

@@ -378,9 +378,9 @@ class Applier:
         requests = context.requests
         responses = self.keyspace.responses
         if keys := self._uncached_keys(context):
-            # Prefetch only before the first request. The cache differs between members, so between
-            # requests it would decide when the batch is written, and `_undo_request` could not
-            # repeat that.
+            # Prefetch values only before the entry's first request. Waiting for the disk writes the
+            # pending batch, so between requests this member's cache would decide where a batch
+            # ends. `_undo_request` applies requests again, and could not reproduce those ends.
             for wait in load_values(self.keyspace, keys):
                 if self.keyspace.has_unwritten_changes:
                     self._write_partial_entry(context.log_index, context.applied_count)
@@ -389,8 +389,8 @@ class Applier:
         self.current_identity = _identity_after(requests, context.applied_count)
         while (large_request := self._apply_requests(context)) is not None:
             number = context.applied_count
-            # Write the earlier requests first, so that the large one can read the backend and can
-            # be undone on its own.
+            # Write the entry's earlier requests to the backend first. The large request then sees
+            # their changes there, and if it fails, a rollback discards only its own changes.
             self._write_partial_entry(context.log_index, number)
             yield from self._yield_if_write_stalled()
             caller = requests[number].caller
@@ -413,8 +413,8 @@ class Applier:
         if context.is_timed:
             context.request_times.append(self.keyspace.now())
         if (read_error := responses.read_error) is not None:
-            # A read for a response has failed. Its request is not undone, because the other members
-            # did not run this read and have applied the request.
+            # A read that only served to build a client's response has failed. Do not undo the
+            # request: the other members build no response, so they have applied it successfully.
             if _is_local_error(read_error):
                 raise read_error
             self._report_internal_error(read_error, RequestKind.BATCH, b"")
@@ -500,10 +500,12 @@ class Applier:
             with suppress(*REQUEST_ERRORS):
                 outcome = self.handlers[request.kind](_parsed(request))
                 assert isinstance(outcome, tuple), "it was applied at once to the same state"
-        # Recompute the user in case the failed request was an IDENTITY record. The requests after
-        # it must still run as the user that it names, not as the previous one.
+        # An IDENTITY record names the user for the requests that follow it in the entry. If the
+        # failed request was such a record, those requests must still run as that user, not as the
+        # previous one, so recompute the user.
         self.current_identity = _identity_after(requests, request_index + 1)
-        # Write now, so that another failure in this entry does not apply these requests again.
+        # Write the requests that were just applied again. Otherwise every further failure in this
+        # entry would roll them back and repeat them once more.
         self._write_partial_entry(context.log_index, request_index + 1)
         self._report_internal_error(
             error, requests[request_index].kind, requests[request_index].message
@@ -569,8 +571,8 @@ class Applier:
             try:
                 callback(kind, request, user)
             except Exception as error:
-                # Only report a callback's error. Raising it would undo the request on this member
-                # alone.
+                # Report a callback's error without raising it. The request would otherwise be
+                # rolled back on this member alone, whose state would then differ from the others'.
                 self.on_internal_error(error, RequestKind.BATCH, b"")
 
     def _set_identity(self, identity: AuthIdentity | None) -> WriteResult:
@@ -589,8 +591,9 @@ class Applier:
     def _txn_from_reserve(self, request: ParsedTxn) -> WriteResult:
         if self.authorizer.store.enabled:
             try:
-                # Safety: check permissions here, because writes from the NOSPACE reserve do not go
-                # through the handlers that normally check them.
+                # Safety: this transaction may write despite the NOSPACE alarm, using reserved
+                # space. That path bypasses the handlers that normally check permissions, so check
+                # here.
                 self.authorizer.check_txn(self.current_identity, request)
             except (PermissionDeniedError, UserEmptyError):
                 # As in etcd, a caller without permission gets the alarm's error. The error thus
@@ -631,8 +634,9 @@ class Applier:
         return self._delete_lease(lease, is_expiry=True)
 
     def _delete_lease(self, lease: Lease, *, is_expiry: bool) -> WriteOutcome:
-        # Safety: a replay after a crash must split the entry into the same write batches. So only
-        # the number of the lease's keys decides whether a bulk delete removes them.
+        # Safety: a lease with many keys is deleted in steps, in a write batch of its own. Only the
+        # key count may decide that, not timing or caches, because a replay after a crash must split
+        # the log entry into the same write batches.
         if len(lease.keys) > self.keyspace.limits.rules.max_small_request_keys:
             return self._delete_large_lease(lease, is_expiry=is_expiry)
         if lease.keys and not self.keyspace.has_room_for(len(lease.keys)):

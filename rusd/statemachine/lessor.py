@@ -277,8 +277,8 @@ class Lessor:
         for function, arguments in steps:
             function(*arguments)
         for lease in self._leases.values():
-            # Drop the cached permission check, because the rollback may have attached keys again
-            # that the check has not seen.
+            # `write_check` caches that a user may write all of the lease's keys. Drop it, because
+            # the rollback may have reattached keys that the check did not cover.
             lease.write_check = None
 
     def _undo_revoke(self, lease: Lease) -> None:
@@ -346,8 +346,8 @@ class Lessor:
         now = self._now()
         if found.expires_at <= now and self._deadline(found) <= now:
             raise NoSuchLeaseError
-        # A renewal never makes the expiry earlier: after `restart_all_ttls` it may be more than a
-        # TTL away.
+        # A renewal never makes the expiry earlier. After an election, `restart_all_ttls` adds extra
+        # time, so the expiry may be more than one TTL away.
         found.expires_at = max(found.expires_at, now + found.ttl)
         found.inherited_ttl = 0
         self.renewed_count += 1

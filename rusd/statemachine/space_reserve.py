@@ -68,7 +68,9 @@ class SpaceReserve:
         key, value = _conditional_put(request)
         size = len(key) + len(value)
         old_size = keyspace.size_of(key)
-        # Safety: the reserve is for renewing existing keys, and must not let the data grow.
+        # Safety: the reserve is the little space that stays usable under the NOSPACE alarm, so that
+        # clients can keep renewing existing keys. Reject large writes and new keys, which would use
+        # it up. The exception is the key that Kubernetes must write before it can compact.
         is_new = not (old_size or key == rules.COMPACTION_MARKER_KEY)
         if size > rules.RESERVE_MAX_WRITE_BYTES or is_new:
             raise NoSpaceError
@@ -78,7 +80,8 @@ class SpaceReserve:
         growth = max(0, size - old_size)
         if sum(share) + cost > max(
             rules.RESERVE_GUARANTEED_SHARE_BYTES,
-            # Safety: one busy prefix must not use up the whole reserve.
+            # Safety: beyond its guaranteed minimum, a group of prefixes (`share`) may hold only as
+            # much as is still free in the pool, so one busy prefix cannot use up the whole reserve.
             rules.RESERVE_POOL_BYTES - self.used_bytes,
         ):
             raise NoSpaceError
@@ -96,8 +99,8 @@ class SpaceReserve:
     def release_compacted(self) -> None:
         """Refunds the history that is compacted now. Call it after each compaction."""
         keyspace = self._keyspace
-        # Safety: refund nothing until a compaction reaches `_boundary`. Before that, the charged
-        # history still takes up space.
+        # Safety: the next refund is for the old versions that were replaced up to the revision
+        # `_boundary`. They still take up space until a compaction reaches that revision.
         if not self._shares or keyspace.compacted_revision < self._boundary:
             return
         is_all_compacted = keyspace.compacted_revision == keyspace.revision

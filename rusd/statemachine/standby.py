@@ -86,8 +86,9 @@ def _with_passwords(newest: pb.Auth, known: pb.Auth, *, may_be_revoked: bool) ->
         merged[-1].MergeFrom(old)
         merged[-1].roles[:] = user.roles
         has_gained = ROOT in user.roles or after[user.name] - before.get(user.name, set())
-        # Safety: the known password may since have been replaced on the source. Clear it, so that
-        # it cannot unlock permissions that the user has gained in the meantime.
+        # Safety: this standby's copy of the password hash is old, and the primary may have replaced
+        # the password since. Clear the hash, so that a revoked password cannot unlock permissions
+        # that the user has gained in the meantime.
         if may_be_revoked and has_gained and ROOT not in old.roles:
             merged[-1].password = b""
     return merged
@@ -206,7 +207,9 @@ class StandbyState:
             0,
             fence_generation(self.state),
         )
-        # Safety: a delayed fence must not stop a cluster that has been promoted since.
+        # Safety: a fence is the alarm with which a standby stops the primary's writes before taking
+        # over. Reject it if this cluster is not the primary, or if the fence predates this
+        # cluster's latest promotion: its sender may have moved on, and never disarm it.
         if self.is_standby or is_outdated:
             raise FenceRejectedError
 
@@ -215,8 +218,8 @@ class StandbyState:
         state = self.state
         operation = update.WhichOneof("operation")
         if operation in ("transition", "leases", "quota"):
-            # Safety: if an abort and a promotion are both proposed, only the first may take effect.
-            # The version check makes the second stale.
+            # Safety: a promotion of this standby and its abort may both be proposed, and only the
+            # first may take effect. Each transition raises `version`, so the second is rejected.
             is_current = update.version == state.version
         else:
             is_current = update.session == state.session
@@ -265,16 +268,18 @@ class StandbyState:
         new = transition.state
         if new.phase not in _TRANSITIONS[old.phase]:
             return False
-        # Safety: a transition that names a revision is valid only at that revision. At any other,
-        # the standby and its source would not have the same data.
+        # Safety: when two clusters swap the primary and standby roles, the transition names the
+        # revision at which they have the same data. Reject it if this cluster is at any other.
         if transition.revision not in (0, self._keyspace.revision):
             return False
         if old.phase == pb.PRIMARY and new.phase == pb.SEEDING:
-            # Safety: seeding would overwrite the cluster's own data.
+            # Safety: seeding loads another cluster's snapshot into this one, which would overwrite
+            # its data. So allow that only if nothing was ever written here.
             return self.is_pristine
         if old.phase == pb.PRIMARY and new.phase == pb.FOLLOWING:
-            # Safety: a primary may become a standby only while it is fenced. Without the fence, it
-            # may have accepted writes that the new primary lacks.
+            # Safety: a primary may become a standby only while the new primary's fence, an alarm
+            # that blocks writes, is active. Otherwise it may have writes that the new primary
+            # lacks.
             return bool(transition.revision) and new.fence in self.fences()
         if new.phase == pb.INSTALLING:
             return new.seed.staged_chunks == old.seed.staged_chunks
@@ -283,14 +288,16 @@ class StandbyState:
         if self.is_standby and new.phase == pb.PRIMARY:
             is_planned = old.phase == pb.PROMOTING and bool(transition.revision)
             if is_planned and self._alarms.active():
-                # The source is fenced by now, and an alarm would block writes on this cluster too.
-                # Neither cluster would accept writes.
+                # In a planned promotion, the old primary's writes are already blocked. An alarm
+                # would block writes on this cluster too, so neither cluster would accept any.
                 return False
             # Safety: reject a planned promotion while the copied password hashes are outdated, or
             # passwords that were replaced on the source would work again.
             if is_planned and old.outdated_passwords_revision:
                 return False
-            # Safety: an incomplete copy must never become the primary.
+            # Safety: a standby that has not finished loading the primary's snapshot lacks data, and
+            # must never be promoted. A forced promotion may lack the newest revisions, so it must
+            # raise the revision (`bump`), or clients would see revision numbers reused.
             return old.has_copy and (is_planned or transition.bump > 0)
         return new.phase != pb.FOLLOWING or old.has_copy
 
@@ -308,9 +315,9 @@ class StandbyState:
         if is_copy and self.is_standby:
             new.source_quotas.extend(old.source_quotas)
         elif old.phase == pb.PRIMARY and new.phase == pb.FOLLOWING:
-            # This former primary becomes a standby. The new primary has copied its prefix quotas,
-            # so treat them as the source's from now on, which lets the source's changes replace
-            # them.
+            # This former primary becomes a standby of the new primary, which has copied its prefix
+            # quotas. Record them as copies of the new primary's quotas (`source_quotas`), so that
+            # later changes made there replace them.
             accounts = self._keyspace.quotas.accounts
             new.source_quotas.extend([accounts[prefix].quota for prefix in sorted(accounts)])
         if (old.phase, new.phase) in _TRANSITIONS_WITHIN_SESSION:
@@ -346,14 +353,16 @@ class StandbyState:
         keyspace.advance_revision(revision)
         if compacted > keyspace.compacted_revision:
             self._compact(compacted)
-        # Clear the backup journal, because the skipped revisions have no events. The archive then
-        # records a gap and takes a new base backup.
+        # The journal holds the changes that the continuous backup has yet to archive. It cannot
+        # describe this jump, because the skipped revisions have no events. Clear it, so that the
+        # archive records that revisions are missing, and takes a new full backup.
         keyspace.clear_journal()
         self.discontinuities += 1
 
     def _disarm_fences(self) -> None:
-        # Disarm all fences in one request. If several standbys raced to fence this cluster, a loser
-        # must never see its own fence as the only one, and conclude that it has won.
+        # A fence is an alarm with which a standby blocks this cluster's writes to take over. Disarm
+        # all fences at once: if several standbys raced, a loser must never see its own fence as the
+        # only one, and conclude that it has won.
         for member in self.fences():
             request = AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=member, alarm=CORRUPT)
             self._alarms.apply(request)
@@ -422,8 +431,8 @@ class StandbyState:
         for lease in sorted(leases.ttls):
             self._set_lease(lease, leases.ttls[lease])
         for lease in leases.removed:
-            # Safety: revoke only a lease without keys. On a standby, only the source's events may
-            # delete keys.
+            # Safety: revoke only a lease without keys. A standby deletes keys only when it copies
+            # the primary's delete events, or its revisions would differ from the primary's.
             if lease in self._lessor and not self._lessor.get(lease).keys:
                 self._lessor.revoke(lease)
                 self._store_lease(lease)
@@ -435,8 +444,9 @@ class StandbyState:
         """
         for lease, ttl in sorted(leases.ttls.items()):
             own = self._lessor.get(lease) if lease in self._lessor else None
-            # Safety: skip a lease that was granted after `unchecked_leases_index`, because it only
-            # reuses the ID. Never shorten a TTL, which a renewal may have promised to a client.
+            # Safety: these TTLs come from the old primary, and apply only to leases granted up to
+            # the log index `unchecked_leases_index`. A later lease merely reuses the ID. Never
+            # shorten a TTL, which a renewal may have promised to a client.
             if own and own.grant_index <= self.state.unchecked_leases_index and own.ttl < ttl:
                 self._set_lease(lease, ttl)
 
@@ -488,8 +498,9 @@ class StandbyState:
         if newest is own and hashes is own:
             return
         is_complete = hashes_revision == newest.revision
-        # If the hashes lag by only one auth revision, an old password cannot gain a permission: a
-        # single change cannot both replace a password and grant one.
+        # This standby's password hashes may be older than its users and roles. A revoked password
+        # could then unlock a permission that was granted later. That takes two auth changes, so it
+        # is impossible if the hashes lag by only one auth revision.
         may_be_revoked = newest.revision > hashes_revision + 1
         users = (
             hashes.users

@@ -176,8 +176,8 @@ def make_directory(path: Path) -> None:
     if not exists(path.parent):
         make_directory(path.parent)
     path.mkdir(0o700, exist_ok=True)
-    # An unreadable or read-only parent cannot be synced, but then this process did not create the
-    # directory.
+    # Sync the parent, so that the new directory survives a crash. Skip a parent that is unreadable
+    # or read-only: it cannot be synced, and the directory then normally existed already.
     with suppress(PermissionError):
         if not os.statvfs(path.parent).f_flag & os.ST_RDONLY:
             sync_directory(path.parent)

@@ -158,7 +158,8 @@ class Engine:
         # displace its indexes from the block cache.
         families[EVENTS_TABLE].set_optimize_filters_for_hits(True)
         # Overwriting keys in order creates level-0 files that do not overlap. RocksDB compacts each
-        # of them separately with a whole level-1 file, so level-1 files are kept small.
+        # of them separately, and rewrites a whole level-1 file each time. Small level-1 files keep
+        # those rewrites cheap.
         families[LATEST_TABLE].set_target_file_size_base(_MIB)
         with _translated_errors(f"the database in {self.path} cannot be opened"):
             self._db = Rdict(str(self.path), options, families)
@@ -239,10 +240,10 @@ class Engine:
         Rows that a running read can still see are dropped after it ends. Blocks; call it on a
         worker thread. Raises OSError if a file could not be written.
         """
-        # Turn off the delay of last-level compactions. Otherwise deleted rows that a running read
-        # still pins would take up space for another day. The exception is a small database with a
-        # large quota: it is defragmented after every compaction, and needs the delay once it has
-        # grown.
+        # RocksDB is set to wait a day before it compacts a last-level file again. Turn that off, or
+        # deleted rows that a running read still pins would take up space for that long. A small
+        # database with a large quota is defragmented routinely, and keeps the delay for when it
+        # grows.
         if self._bottommost_delay_s and (self.is_small or self.disk_size() > SMALL_DATABASE_BYTES):
             # Setting an option makes RocksDB write a file, which may fail on a full disk.
             # Defragment anyway.

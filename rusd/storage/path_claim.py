@@ -38,7 +38,8 @@ locks on directories.
 def claim_path(path: Path) -> None:
     """Claims a path, which need not exist, until this process exits. Raises OSError."""
     if sys.platform == "linux":
-        # The descriptors stay open on purpose: threads may write until the process has exited.
+        # Never close the descriptors, because that would release their locks. The claim must last
+        # until the process exits, since its threads may write below `path` until then.
         list(_lock_ancestors(path, fcntl.F_OFD_SETLK, fcntl.F_RDLCK))
 
 
@@ -72,12 +73,14 @@ def _lock_ancestors(path: Path, command: int, lock_type: int) -> Iterator[tuple[
 
 def _claimed_bytes(path: Path) -> Iterator[tuple[Path, int]]:
     """Yields the directories that hold the claim on a path, each with the offset of its byte."""
-    # Either a symbolic link or its target may be replaced.
+    # Cover the path both as given and with symbolic links resolved. An operator may replace either
+    # a link or its target, and the claim must still be found afterwards.
     for spelling in dict.fromkeys((Path(os.path.abspath(path)), path.resolve())):
         for directory in (spelling, *spelling.parents):
             digest = sha256(os.fsencode(spelling.relative_to(directory))).digest()
             yield directory, int.from_bytes(digest[:7], "big")
-            # A mount point cannot be deleted or moved. Above it, the same path may lead to another
-            # volume in another mount namespace.
+            # Stop at a mount point. It cannot be deleted or moved, so its lock is enough. A lock
+            # further up could block an unrelated container that has another volume at the same
+            # path.
             if os.path.ismount(directory):
                 break

@@ -111,7 +111,8 @@ def finish_interrupted_quarantine(data_dir: Path, wal: str) -> None:
     # Safety: if the member still has its database, the WAL is in use and must not be moved.
     if not has_database_directory(data_dir / "member"):
         for quarantine_dir in _quarantine_dirs(data_dir):
-            # Safety: another database's WAL must not be moved.
+            # Safety: move the WAL only if its ID shows that it belongs to this quarantined
+            # database. Any other WAL may be the only copy of another database's latest writes.
             if separate_wal_segments(wal) and owns_wal(quarantine_dir / "member", Path(wal)):
                 _move_separate_wal(Path(wal), quarantine_dir.name)
 

@@ -1,21 +1,24 @@
 """Stages a restore inside the data directory, so that it takes effect completely or not at all.
 
 The data directory may be a mount point or a symbolic link, and its parent may be read-only. So it
-is never renamed, and nothing is written beside it:
+is never renamed, and nothing is written to its parent:
 
 1. The restore builds `restore.part/member`. A separate WAL directory is written in place.
-2. One rename makes that `member`, which commits the restore.
+2. Renaming `restore.part/member` to `member` commits the restore.
 3. `restore.part` is deleted.
 
 `restore.part` without `member` is therefore an interrupted restore. No member starts on it, and the
 next restore deletes it.
 
 Some runbooks empty the directory of a running member, restore into it, and then restart the member.
-The old process still writes, renames and deletes by path below `member`, and may even quarantine
-that directory. So while another process has the directory's lock or a claim on its path
-(`path_claim`), step 2 renames the result to `member.restored`, which no running member touches. The
-next process renames that to `member`, once the kernel has released the old process's lock and claim
-(`adopt_pending_restore`). Until then `restore.part` stays, so that a version of rusd that does not
+Until that restart, the old process still writes, renames and deletes files by their paths below
+`member`, and may even move that directory away as corrupt. A restore detects such a process by its
+lock on the data directory, or by its *claim*: a lock on the path, which survives the directory's
+deletion (see `path_claim`).
+
+Step 2 then renames the result to `member.restored`, which no running member touches. This is a
+*pending restore*. The member's next process renames it to `member` (`adopt_pending_restore`), once
+the old process has exited. Until then `restore.part` stays, so that a version of rusd that does not
 know `member.restored` refuses to start, instead of starting empty.
 """
 
@@ -45,14 +48,15 @@ from rusd.storage.wal_dir import owns_wal
 _STAGING_DIR: Final = "restore.part"
 _NO_DATA: Final = ("lost+found", _STAGING_DIR)
 _UNRELATED_TO_MEMBER: Final = (*_NO_DATA, "quarantine-*", "standby", "fixtures", "CONFLICT.*")
-"""What may remain when `member/` is deleted: earlier copies of the data, self-signed certificates,
-and messages of `rusd conflict`. A restore leaves them alone.
+"""The names that may remain in a data directory after `member/` is deleted, such as earlier copies
+of the data, self-signed certificates, and messages of `rusd conflict`. A directory that has only
+these counts as empty.
 """
 _NEW_WAL_FILES: Final = ("*.log", "next")
 
 
 class RestoreError(Exception):
-    """The data directory cannot be created."""
+    """A restore was refused, because the data or WAL directory is not empty or is in use."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +64,7 @@ class StagedRestore:
     """The paths to which a restore writes before it is committed."""
 
     directory: Path
-    """Takes the place of the data directory. Only `member` in it is kept."""
+    """The staging directory, to be filled like a data directory. Only its `member` is kept."""
     wal_dir: Path
 
 
@@ -69,10 +73,11 @@ def staged_restore(data_dir: Path, wal: str) -> Iterator[StagedRestore]:
     """Locks the data directory, and yields the paths to restore to. Commits the restore if the
     block succeeds, and otherwise deletes what it wrote. `wal` is --wal-dir, or "".
 
-    If another process uses the data directory, the restore takes effect at the next start.
+    If a member is still running on the data directory, the restore takes effect when that member's
+    next process starts.
 
-    Raises RestoreError if either directory is not empty, or if a separate WAL directory may be in
-    use, and OSError.
+    Raises RestoreError if the data or WAL directory is not empty, or if a running member may write
+    to a separate WAL directory. Raises OSError.
     """
     member = data_dir.resolve() / "member"
     staging = data_dir / _STAGING_DIR
@@ -93,24 +98,35 @@ def staged_restore(data_dir: Path, wal: str) -> Iterator[StagedRestore]:
             is_in_use = False
         except DirectoryInUseError:
             is_in_use = True
-        _require_empty(data_dir, "data-dir", wal_dir)  # another process may have been faster
-        if owner and new_data_dir:  # now, so that a repeated restore finds the same owner
+        # Check again: another process may have filled the directory before the attempt to lock it.
+        _require_empty(data_dir, "data-dir", wal_dir)
+        # Set a new data directory's owner now, not only at the end. If this restore is killed, the
+        # next one takes the owner from that directory, and would otherwise choose root.
+        if owner and new_data_dir:
             transfer_tree(new_data_dir, owner)
-        # Safety: a separate WAL is written in place, where the old process may add segments.
+        # Safety: a WAL directory outside `member` is written in place, not staged. A member that is
+        # still running could add its own segments to the restored WAL, so refuse to restore.
         if has_separate_wal and (is_in_use or is_path_claimed(Path(wal))):
-            make_directory(staging)  # keeps the member from restarting empty
+            # The data directory has been emptied. Mark it as an unfinished restore, so that the
+            # member refuses to restart on it, instead of starting without data.
+            make_directory(staging)
             raise RestoreError(
                 f"another process uses {data_dir} or {wal}, and could write into the restored WAL: "
                 "stop the member, and repeat this command"
             )
-        # Safety: only the WAL of an interrupted restore may be deleted.
+        # Safety: delete an existing WAL only if an interrupted restore left it: it has no entries,
+        # and its ID is that of the staged database. Any other WAL may hold acknowledged writes.
         if exists(staging) and _is_new_wal(wal_dir) and owns_wal(staging / "member", wal_dir):
             _remove_wal(wal_dir)
         _require_empty(wal_dir, "wal-dir", wal_dir)
-        # Safety: restores beside a running member have no other lock that excludes each other.
+        # Safety: lock the staging directory, so that two restores cannot write into it at once. The
+        # data directory's lock does not ensure that: while a member runs, neither restore gets it.
         locked.callback(os.close, lock_directory(staging))
-        _require_empty(data_dir, "data-dir", wal_dir)  # such a restore may have just finished
-        _delete_contents(staging)  # the directory itself marks the restore as incomplete
+        # Check again: a concurrent restore may have finished just before this one got the lock.
+        _require_empty(data_dir, "data-dir", wal_dir)
+        # Delete what an interrupted restore has left, but keep the staging directory itself: its
+        # existence stops a member from starting empty if this restore is killed too.
+        _delete_contents(staging)
         undo.callback(shutil.rmtree, staging, ignore_errors=True)
         undo.callback(_remove_wal, wal_dir)
         yield StagedRestore(staging, wal_dir)
@@ -118,17 +134,20 @@ def staged_restore(data_dir: Path, wal: str) -> Iterator[StagedRestore]:
             transfer_tree(staging, owner)
             transfer_tree(new_wal_dir or wal_dir, owner)
         undo.pop_all()
-        # Safety: the other process may still write into `member`.
+        # Safety: if a member is still running on this directory (`is_in_use`), it may write into
+        # `member`, and would corrupt the restored data there. So use another name, which the
+        # member's next process renames to `member` when it starts.
         (staging / "member").rename(data_dir / PENDING_RESTORE_DIR if is_in_use else member)
         sync_directory(data_dir)
         _delete_contents(staging) if is_in_use else shutil.rmtree(staging)
 
 
 def adopt_pending_restore(data_dir: Path) -> bool:
-    """Renames a restore that was made beside a running member to `member`, and returns whether
-    there was one. Call it before this process claims the path, or uses the directory.
+    """Activates a snapshot that was restored while the member's previous process was running, by
+    renaming `member.restored` to `member`. Returns whether there was such a snapshot.
 
-    Raises DirectoryInUseError while the old process exists, and OSError.
+    Call it before this process uses the directory or calls `claim_path`. Raises DirectoryInUseError
+    if the previous process is still running, and OSError.
     """
     pending = data_dir / PENDING_RESTORE_DIR
     member = data_dir / "member"
@@ -136,7 +155,9 @@ def adopt_pending_restore(data_dir: Path) -> bool:
         return False
     lock = _lock_unclaimed_directory(data_dir)
     try:
-        # Safety: the operator may have put the old data back, or it may be the old process's.
+        # Safety: `member` was absent during the restore. If it exists now, the operator has put the
+        # old data back, or the member that was still running has recreated it. Only the operator
+        # knows which data to keep, so overwrite neither.
         if exists(member):
             raise OSError(
                 f"{data_dir} has both a restored snapshot in {pending} and other data in {member}; "
@@ -150,13 +171,16 @@ def adopt_pending_restore(data_dir: Path) -> bool:
 
 
 def reject_interrupted_restore(data_dir: Path) -> None:
-    """Raises OSError if a restore was killed before its commit: the member would start empty in
-    place of the snapshot. Deletes the temporary files of one that was killed later.
+    """Raises OSError if a restore into the data directory has not taken effect, because the member
+    would start without the snapshot's data. If a restore was killed after its commit, deletes its
+    temporary files.
 
-    The caller holds the directory's lock.
+    The caller must hold the data directory's lock.
     """
     staging = data_dir / _STAGING_DIR
-    # Safety: threads from before a restart within this process may still write into `member`.
+    # Safety: a process adopts a pending restore when it starts, so this one was made later, and the
+    # member is now restarting without the process having exited. Threads of its earlier run may
+    # still write into `member`, so only a new process may move the restored data there.
     if exists(data_dir / PENDING_RESTORE_DIR):
         raise OSError(
             f"a snapshot was restored into {data_dir} while this process was running: start the "
@@ -177,23 +201,30 @@ def discard_interrupted_restore(data_dir: Path) -> None:
     """
     staging = data_dir / _STAGING_DIR
     if exists(staging):
-        with suppress(PermissionError), ExitStack() as locked:  # root's files do no harm
-            # Safety: a running restore would commit whatever is left of its files.
+        # The cleanup is optional, so skip it if the restore ran as root and this user lacks access.
+        with suppress(PermissionError), ExitStack() as locked:
+            # Safety: take the lock that a running restore holds, and fail if there is one. If its
+            # files were deleted now, that restore would commit an incomplete data directory.
             locked.callback(os.close, lock_directory(staging))
             shutil.rmtree(staging, ignore_errors=True)
 
 
 def is_unused_volume(data_dir: Path) -> bool:
-    """Returns whether a directory is missing, or has at most an interrupted restore."""
+    """Returns whether a data directory is missing, or is empty except for `lost+found` and the
+    files of an interrupted restore.
+    """
     return not _entries_except(data_dir, _NO_DATA)
 
 
 def _lock_unclaimed_directory(data_dir: Path) -> int:
-    """Like `lock_directory`, but also raises DirectoryInUseError if the path is claimed."""
+    """Like `lock_directory`, but also raises DirectoryInUseError if a running process has claimed
+    the path with `claim_path`.
+    """
     with ExitStack() as on_error:
         lock = lock_directory(data_dir)
         on_error.callback(os.close, lock)
-        # Safety: the process whose directory was deleted or moved writes into the new one.
+        # Safety: the lock is not enough. If a running member's directory was deleted or moved, the
+        # new directory at that path is unlocked, but the member still writes into it by path.
         if is_path_claimed(data_dir):
             raise DirectoryInUseError(data_dir)
         on_error.pop_all()
@@ -226,7 +257,7 @@ def _require_empty(directory: Path, flag: str, wal_dir: Path) -> None:
 
 
 def _is_new_wal(wal_dir: Path) -> bool:
-    """Returns whether a directory has at most the WAL that a restore writes, without entries."""
+    """Returns whether `wal_dir` holds at most a WAL without entries, which a restore writes."""
     has_other_files = _entries_except(wal_dir, (*_UNRELATED_TO_MEMBER, *_NEW_WAL_FILES))
     return not has_other_files and not any(entries for entries, _ in read_intact_frames(wal_dir))
 
@@ -235,7 +266,10 @@ def _remove_wal(wal_dir: Path) -> None:
     for pattern in _NEW_WAL_FILES:
         for path in list_directory(wal_dir, pattern):
             path.unlink()
-            sync_directory(wal_dir)  # before the ID file goes, which shows whose it was
+            # Make the deletion durable before the caller deletes the staging directory. Without the
+            # WAL ID recorded there, the next restore could not tell that a segment that reappears
+            # after a crash is safe to delete.
+            sync_directory(wal_dir)
 
 
 def _remove_if_empty(directory: Path) -> None:

@@ -201,8 +201,9 @@ class SalvageReader:
                 self.errors.append(str(error))
                 is_in_gap = True
                 continue
-            # The gap includes this intact block's first key, because the corrupt block before it
-            # may end with a newer version of that key.
+            # The preceding block was corrupt, so record the range of keys that it may have held.
+            # That includes this intact block's first key, because the corrupt block may end with a
+            # newer version of that key.
             if is_in_gap:
                 self.gaps.append(
                     UnreadableRange(

@@ -259,8 +259,9 @@ class Wal:
 
         Do not append to the WAL while iterating. Raises CorruptWalError and OSError.
         """
-        # Ignore spans beyond `last_index`. If a crash interrupts the replacement of entries, it can
-        # leave a new segment without entries, which ends the log before those spans.
+        # A span is a run of frames with consecutive entries. Ignore spans beyond `last_index`,
+        # whose entries are obsolete: a crash while a new leader's entries replace old ones can
+        # leave a new, empty segment, which ends the log before those spans.
         spans = [span for span in self._spans if span.first_index <= self.last_index]
         for position, span in enumerate(spans):
             is_last = position == len(spans) - 1
@@ -282,8 +283,9 @@ class Wal:
         size = 0
         for span in spans[position:]:
             if span.first_index > last or size >= self._limits.read_bytes:
-                # Entries from this span's first index on were not read. Any that the earlier spans
-                # hold have been replaced, so leave them out.
+                # Stop before this span (a run of frames), and end the result before its first
+                # index. The spans that were read may have entries from that index on too, but those
+                # are old ones, which this span has replaced.
                 last = min(last, span.first_index - 1)
                 break
             size += span.end - span.start
@@ -427,8 +429,8 @@ class Wal:
         if applied != index or not index or self.first_index > index:
             return
         entry = next(self.entries(index - 1), None) if self.last_index >= index else None
-        # A WAL that has the entry with this index and term already matches the snapshot, and so do
-        # all earlier entries (Log Matching Property, Raft paper, figure 3).
+        # If the WAL has the snapshot's last entry, with the same term, then all earlier entries
+        # match the snapshot too (Raft's Log Matching Property), and no reset is needed.
         if entry is None or entry.term != term:
             self.reset(index, term)
 
@@ -555,9 +557,9 @@ class Wal:
         # may not be durable yet.
         sync_directory(self.directory)
         self._fd = os.open(self._segments[-1].path, os.O_WRONLY)
-        # Any data after the last valid frame is a torn frame. Replace it with zeros, durably. If a
-        # later write were torn too, `_is_torn` would otherwise take the remains of the first for
-        # corruption.
+        # Any data after the last valid frame is from a write that a crash interrupted. Replace it
+        # with zeros, durably. Otherwise, after a second interrupted write, recovery would find the
+        # leftovers behind that frame, and report corruption.
         os.ftruncate(self._fd, self._offset)
         syscalls.allocate(self._fd, self._limits.segment_bytes)
         if self._offset:
@@ -664,9 +666,9 @@ def read_past_corruption(directory: Path, first: int) -> ReadableWal:
                 while entries and next(reversed(entries)) >= entry.index:
                     entries.popitem()
                 if log.has_corrupt_tail:
-                    # The corrupt frame that was skipped may have replaced uncommitted entries, so
-                    # drop those. Entries with this entry's term come from the same leader's log, so
-                    # they are still valid.
+                    # An unreadable frame precedes this entry, and may have replaced uncommitted
+                    # entries that were read earlier, so drop those. Entries with this entry's term
+                    # come from the same leader's log, so they are still valid.
                     for earlier in list(entries.values()):
                         if earlier.index > log.commit and earlier.term != entry.term:
                             del entries[earlier.index]
@@ -681,8 +683,9 @@ def read_past_corruption(directory: Path, first: int) -> ReadableWal:
                 log.last_index = _SNAPSHOT_RECORD.unpack(body)[0]
                 log.has_corrupt_tail = False
         if not log.has_corrupt_tail:
-            # Ignore a commit index beyond the last entry read so far: it does not prove that these
-            # entries are the committed ones.
+            # A commit index beyond the last entry read so far refers to entries that were not read.
+            # Those may come from a later leader that replaced the entries read so far, which would
+            # then wrongly count as committed. So keep the previous commit index in that case.
             log.commit = commit if commit <= log.last_index else log.commit
     return log
 
@@ -767,8 +770,9 @@ def check_continuity(directory: Path, applied: int | None) -> None:
         reason = f"entries between the database and the log are missing ({advice})"
         raise CorruptWalError(segments[0].path, 0, reason)
     for previous, segment in pairwise(segments):
-        # Safety: a segment from another copy of the member would apply its entries to a state that
-        # they never followed.
+        # Safety: each segment's name has the length and a checksum of the previous segment
+        # (`link`). A mismatch reveals files mixed from two copies of the member, whose entries
+        # would be applied to a state that they never followed.
         if _link_to(previous.path, int(segment.link[:8], 16)) != segment.link:
             reason = f"a segment does not continue the previous one ({advice})"
             raise CorruptWalError(segment.path, 0, reason)
@@ -817,8 +821,9 @@ def _encode_frame(segment: _Segment, offset: int, records: bytes) -> bytes:
         _MAGIC,
         zlib.crc32(records, segment.records_salt),
         _HEADER_CRC.size + len(records),
-        # Only the sectors that start within the records can be all zeros. An earlier sector of the
-        # frame holds the magic or the first record's kind.
+        # Record how many disk sectors of the frame are all zeros. If recovery finds more, the write
+        # was interrupted. Only sectors that start within the records can be all zeros: an earlier
+        # one holds the magic or the first record's kind.
         _count_zero_sectors(records, offset + _RECORDS_OFFSET),
     )
     return header + _header_crc(segment, offset, header) + records
@@ -970,8 +975,9 @@ def _declared_end(segment: _Segment, data: bytes, offset: int, base: int = 0) ->
     if not data.startswith(_header_crc(segment, base + offset, header), header_end):
         return None
     length: int = _FRAME_HEADER.unpack(header)[2]
-    # Safety: a header of zeros, or of erased flash (0xFF), matches its checksum if the salt happens
-    # to have one particular value. Its impossible length gives it away.
+    # Safety: a header of zeros, or of erased flash (0xFF), can match its checksum by chance,
+    # because the checksum starts from a random per-segment value. Reject it by its impossible
+    # length.
     if not _HEADER_CRC.size < length <= _MAX_FRAME_BYTES:
         return None
     return header_end + length
@@ -1002,10 +1008,11 @@ def _is_torn(segment: _Segment, data: bytes, offset: int) -> bool:
 
     Such a write leaves some of its sectors zero or missing, and nothing but zeros after its end.
     """
-    # Safety: truncating a durable frame would lose acknowledged writes.
+    # Safety: recovery discards a torn (partly written) frame, so a frame that was once durable must
+    # never count as torn. Discarding it would lose acknowledged writes.
     if offset == 0 or _find_frame(segment, data, offset) >= 0:
-        # The frame was durable, so it is corrupt and not torn: it is either a segment's first frame
-        # (invariant 5), or a later frame follows it (invariant 4).
+        # The frame was durable, so it is corrupt: a segment gets its name only once its first frame
+        # is synced, and a later frame is written only once this one is synced.
         return False
     written = len(data.rstrip(b"\0"))
     end = _declared_end(segment, data, offset)

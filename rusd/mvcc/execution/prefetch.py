@@ -62,8 +62,8 @@ def _fetch_values(keyspace: Keyspace, keys_by_row: dict[bytes, bytes]) -> Steps[
     state = keyspace.state
     values: dict[bytes, bytes] = {}
     yield from keyspace.disk.fetch(state.backend.events, list(keys_by_row), values)
-    # Iterate over a copy. If the caller skipped the wait (`run_to_completion`), the threads may
-    # still be adding to `values`.
+    # Iterate over a copy, because the disk reader's threads may still be adding to `values`. That
+    # happens if this generator is driven by `run_to_completion`, which does not wait for them.
     for row, value in values.copy().items():
         state.cache_event(keys_by_row[row], row, value)
 

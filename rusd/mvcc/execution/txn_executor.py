@@ -62,8 +62,9 @@ def apply_txn(keyspace: Keyspace, plan: TxnPlan) -> WriteOutcome:
     size = _stored_bytes(keyspace, plan.value_scans) if plan.value_scans else 0
     if size > rules.MAX_SMALL_TXN_SCANNED_BYTES:
         return _execute(keyspace, plan, is_large=True)
-    # Safety: a replay after a crash must split the entry into the same write batches. If the
-    # pending batch has no room for this transaction's keys, that batch is written first.
+    # Safety: if the pending write batch has no room for this transaction's keys, write that batch
+    # first, to bound its memory. "Room" depends only on replicated data, because a replay after a
+    # crash must split the log entry into the same batches.
     if not keyspace.has_room_for(key_count):
         return in_next_batch(partial(apply_small_txn, keyspace, plan))
     size_as_keys = (
@@ -198,7 +199,8 @@ def _prepare_slow_operations(keyspace: Keyspace, branch: TxnBranch) -> Steps[Non
                 read = _limit_steps(read, history_steps)
             body = yield from responses.build_incrementally(read)
             finish = partial(bytes, body)
-            # A short read has no yield of its own, and a transaction may have thousands of them.
+            # Let the event loop run after each range read. A short read never yields by itself, so
+            # a transaction with thousands of them would block the loop.
             yield None
         if finish is not None:
             operations[index] = kind, PreparedOp(finish)

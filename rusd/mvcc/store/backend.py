@@ -106,9 +106,9 @@ class Backend:
         On the event loop, call this before each write. Raises `BackendError` if a flush or a
         compaction has failed.
         """
-        # Probe with an empty batch: RocksDB delays a write by the size of the previous one, so even
-        # an empty write is stalled. The real batch cannot be the probe, because rocksdict consumes
-        # a batch even if its write fails.
+        # Probe with an empty batch, which fails instead of waiting. That works because RocksDB
+        # delays a write by the size of the previous one. The real batch cannot be the probe,
+        # because rocksdict consumes a batch even if its write fails.
         try:
             self.state.write(new_batch(), self.no_wait_options)
         except Exception as error:
@@ -220,7 +220,8 @@ def _iterate_forward(
     while (key := read_key()) is not None:
         yield key, read_value()
         advance()
-    # Safety: a cursor that hits a read error looks as if it had reached the last row.
+    # Safety: a cursor that hits a read error looks as if it had reached the last row. Check its
+    # status, or the caller would take a truncated scan for a complete one.
     _raise_if_cursor_failed(cursor)
 
 
@@ -311,7 +312,8 @@ class Cursor:
         while (value := self.value_or_none()) is not None:
             yield value
             self.next()
-        # Safety: a read error looks like the end of the rows.
+        # Safety: the loop also ends at a read error. Check the cursor's status, or the caller would
+        # take a truncated scan for a complete one.
         _raise_if_cursor_failed(self._cursor)
 
     def next(self) -> None:

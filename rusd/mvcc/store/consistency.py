@@ -31,7 +31,8 @@ def scan_and_verify(backend: Backend, lease_count: int) -> Iterator[tuple[bytes,
     match the totals. A lost event is reported only after the last row, so the caller must not trust
     any row before the iteration has ended.
     """
-    # This does the work of `count_totals` and `are_events_linked` with one scan of each table.
+    # Count the live keys and check them against their events in the same pass, so that each table
+    # is scanned only once. Calling `count_totals` and `are_events_linked` would take more scans.
     key_count = live_bytes = balance = 0
     for meta in Cursor(backend.latest, b"", None, is_bulk_read=True).values():
         key_count += 1

@@ -148,8 +148,9 @@ class DiskReader:
                 self._submit(batch)
             if batch.is_running():
                 yield batch.call_when_done
-                # After a wait, a task resumes outside the scheduler's time budget. Yield once more,
-                # so that the caller's remaining work is queued fairly.
+                # The callback resumes this task directly, bypassing the scheduler that shares the
+                # event loop's time among clients. Yield once more, so that the caller's remaining
+                # work waits for its turn.
                 yield None
         finally:
             batch.leave(ticket)
@@ -161,9 +162,9 @@ class DiskReader:
                 if self._threads is not None:
                     batch.jobs.append(self._threads.submit(_read_rows, share, self._delay_read))
         except RuntimeError:
-            # No thread could be started, so give up prefetching. Raising the error would undo a
-            # write on this member alone, and each retry would leave another job in the pool's
-            # queue.
+            # No thread could be started, so stop prefetching for good: each retry would leave
+            # another job in the pool's queue. Do not raise, because the write that is being applied
+            # would then fail on this member alone, and its data would diverge.
             batch.jobs.clear()
             self.stop()
 

@@ -48,8 +48,8 @@ def hash_keys(keyspace: Keyspace, revision: int) -> Steps[HashResult]:
     """
     revision, compacted = _resolve_revision(keyspace, revision)
     backend = keyspace.backend
-    # The cursor, and the scan or snapshot below, see the backend as of now. Writes and physical
-    # compaction between the steps therefore cannot change the hash.
+    # Open all cursors before the first yield. They see the backend as it is now, so later writes
+    # and compactions cannot change the hash.
     events = Cursor(backend.events, None, None, is_bulk_read=True)
     if revision == keyspace.revision:
         key_count = None if keyspace.has_unwritten_changes else keyspace.key_count

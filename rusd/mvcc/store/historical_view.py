@@ -214,8 +214,9 @@ def _count_at(
         by_keys = _count_by_keys(keyspace, start, end, revision, gaps)
     by_events = _count_by_later_events(keyspace, start, end, revision)
     time_slice = TimeSlice(keyspace.now)
-    # `keys_lead` is how far the count by keys is ahead of its share of the work. The count by
-    # events starts with credit for four events, so that it goes first.
+    # The two counting methods take turns, and each step yields its cost. `keys_lead` is how far
+    # `by_keys` is ahead of its share of the work; it runs only while that is negative. The initial
+    # lead lets `by_events` go first.
     keys_lead = _KEYS_TO_EVENTS_COST_RATIO * _FIRST_EVENTS_COST
     while True:
         try:
@@ -260,8 +261,9 @@ def _count_by_keys(
                 first_key = key if first_key is None or key < first_key else first_key
                 passed = None
                 continue
-            # If no result and no live key lies between two progress reports of the scan, record
-            # that stretch as a gap, or extend the previous gap.
+            # A `row` of None only reports how far the scan has come. If no key between two such
+            # reports is live or existed at `revision`, add that key range to `gaps`, or extend the
+            # previous one. The read that follows the count can then skip the range.
             if passed is not None and bisect_right(live, passed) >= bisect_right(live, key):
                 gaps.append((gaps.pop()[0] if gaps and gaps[-1][1] is passed else passed, key))
             passed = key
@@ -296,7 +298,8 @@ def _count_by_later_events(
     """
     count = keyspace.state.count(start, end)
     first_key = next(iter(keyspace.live_keys(start, end)), None)
-    # Stop at the keyspace's revision: a bulk delete may have staged events beyond it.
+    # Stop at the current revision. A large delete that is still in progress writes its events ahead
+    # of time, at the next revision, and those must not be counted.
     position = REVISION_STRUCT.pack(revision + 1, 0)
     last = REVISION_STRUCT.pack(keyspace.revision + 1, 0)
     max_cost = _FIRST_EVENTS_COST
@@ -484,8 +487,9 @@ def _deleted_singly(
                 continue
             previous = escaped_key
         cursor.next()
-        # Deletes of keys that were created after the view's revision come in runs. Skip such a run
-        # by its values alone, which takes a third less time than also reading the row keys.
+        # Keys that were both created and deleted after the requested revision are irrelevant, and
+        # often adjacent. The row's value is enough to recognize one, so skip them without reading
+        # their row keys, which saves a third of the time.
         while is_created_later and (rows + 1) % _ROWS_PER_SEEK and (rows + 1) % _ROWS_PER_CHECK:
             following = cursor.value_or_none()
             if following is None or not _is_created_after(following, created, events):
@@ -506,7 +510,9 @@ def _is_created_after(meta: bytes, revision: int, events: Snapshot) -> bool:
 def _disjoint_runs(handles: list[BlockHandle]) -> list[list[BlockHandle]]:
     """Groups tombstone blocks into few ascending runs, each of which is read a block at a time."""
     runs: list[list[BlockHandle]] = []
-    ends: list[tuple[bytes, int]] = []  # a heap of each run's last key and position
+    # A heap of each run's last key and its index in `runs`. A block joins the run that ends
+    # earliest if it starts after that run's end, and otherwise begins a new run.
+    ends: list[tuple[bytes, int]] = []
     for handle in sorted(handles, key=lambda each: each.first_key):
         if ends and ends[0][0] < handle.first_key:
             _, position = heappop(ends)

@@ -443,9 +443,9 @@ class Keyspace:
             shard = self.state.index.shard(key)
             self._store_put(packed_revision, key, encoded_kv, meta, lease, shard)
         if old is not None:
-            # Replace the old version's history row with only its revision, as a restore does.
-            # Readers then take the other fields from the stored KeyValue. The metadata would show
-            # them no lease if the lease does not exist on this cluster.
+            # In the history row of the replaced version, store only its revision instead of all its
+            # metadata, as a restore does. Readers then use the stored KeyValue, which still names
+            # the key's original lease. The metadata has lease 0 if this cluster lacks that lease.
             row = history_row(DELETED if is_tombstone else OVERWRITTEN, key, packed_revision)
             self.state.pending.put(row, old[:REVISION_BYTES], self.backend.history_family)
         self.advance_revision(revision)
@@ -575,8 +575,9 @@ class Keyspace:
         else:
             deque(map(live.remove, deletion.scattered_keys), maxlen=0)
         if pending.sub_revision:
-            # Evict only the deleted keys. Values that this transaction has put are not in the
-            # backend yet, so they must stay cached.
+            # This transaction has made earlier changes. Values that it has put are not in the
+            # backend yet and can be read only from the cache, so evict just the deleted keys
+            # instead of clearing the whole cache.
             for cache in (state.young_cache, state.old_cache):
                 deque(map(cache.pop, keys, repeat(None)), maxlen=0)
         else:
@@ -622,8 +623,9 @@ class Keyspace:
         """
         state = self.state
         batch.put(PHYSICALLY_COMPACTED_ROW, U64.pack(revision))
-        # Delete the handles of the tombstone blocks up to `revision`. Only reads at earlier
-        # revisions need them, and those are now rejected as compacted.
+        # A tombstone block is a row that lists the keys of a large delete, and its handle says
+        # where to find it. Delete the handles up to `revision`: only reads at earlier revisions
+        # need them, and those are now rejected as compacted.
         obsolete_count = tombstone_blocks.count_up_to(state.tombstone_blocks, revision)
         for handle in state.tombstone_blocks[:obsolete_count]:
             tombstone_blocks.delete_handle(batch, handle)
@@ -715,7 +717,8 @@ class Keyspace:
         self._entry_copied_bytes += self.state.pending.copied_bytes
         if self._entry_copied_bytes > rules.MAX_COPIED_BYTES and self.undelivered_txns:
             self.undelivered_txns = [(oldest_revision(self.undelivered_txns), DISCARDED_CHANGES)]
-        # A consistent index without a partial request count means that the log entry is complete.
+        # The limit on copied bytes applies per log entry, so reset the count when the entry ends.
+        # `consistent_index.requests` is nonzero only while an entry is partly applied.
         if not self.consistent_index.requests:
             self._entry_copied_bytes = 0
 

@@ -168,8 +168,8 @@ class CurrentView(ReadView):
             return iter([keyspace_state.get(key) for key in self._keys()])
         # The iterator sees the backend as of now, regardless of later writes.
         backend = keyspace_state.backend
-        # Pending puts are in the count but not in the backend yet, so the number of rows cannot be
-        # checked while there are any.
+        # `scan_values` can detect a truncated scan if it knows how many rows to expect. That number
+        # is unknown while puts are pending: `self.count` includes them, but the backend does not.
         number = None if keyspace_state.pending.changed_keys else self.count
         start, end = self._live_bounds()
         latest = scan_values(backend.latest, start, end, number)
@@ -194,7 +194,9 @@ class CurrentView(ReadView):
 
     def all_keys_only_kvs(self) -> Iterator[bytes | None]:
         state = self.keyspace_state
-        # With unwritten changes, the latest table could not stand in for the index later.
+        # The fast path below reads the in-memory index, and falls back to a cursor on the `latest`
+        # table for keys that change during the read. That table lacks unwritten changes, so the
+        # fast path cannot be used while there are any.
         if state.pending.changed_keys or not (
             _MAX_IN_MEMORY_RANGE_KEYS < self.count <= _MAX_COPIED_KEYS
         ):

@@ -292,14 +292,15 @@ class KeyspaceRepair:
         """
         may_be_compacted = self._has_lost_metadata or _main_revision(position) <= compacted
         if may_be_compacted and self._events_reader.is_unverified(position):
-            # A compaction may have removed this event, together with the key's later delete. So the
-            # key may have been deleted, and no trace of that remains.
+            # This event may be a stale copy: a compaction may have removed it, together with the
+            # key's later delete, and the record of that removal would be in a corrupt block. So the
+            # key may have been deleted without a trace.
             return True
         if not any(gap.last > position for gap in self._events_reader.gaps):
             return False
-        # A later event may be lost. If one replaced this version, it left a row in `history`, or
-        # else it is part of a large delete's tombstone block. Look for either, or for a gap that
-        # hides it.
+        # Some events after `position` are unreadable, and one may have replaced this version. That
+        # event would have left a row in `history`, or be an unreadable part of a large delete whose
+        # range covers `key`. Return True if either exists, or if corruption may hide it.
         later_rows = [
             (history_row(section, key, position + b"\0"), history_row(section, key, b"\xff"))
             for section in HISTORY_SECTIONS

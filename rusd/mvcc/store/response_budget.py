@@ -97,14 +97,15 @@ class ResponseBudget:
         if len(part) > self.remaining_bytes:
             raise ResponseTooLargeError
         self.remaining_bytes -= len(part)
-        # Safety: charge the log entry too, or its many responses could together exhaust the memory.
+        # Safety: a log entry batches many requests, whose responses are in memory at the same time.
+        # Count the bytes against the entry's budget too, or together they could exhaust the memory.
         self._entry_remaining_bytes -= len(part)
         return part
 
     def _drop(self, error: Exception) -> None:
         self._is_building = False
-        # Charge the entry for the dropped response's whole allowance. Otherwise each of the entry's
-        # requests could read that many bytes, only to drop them.
+        # Subtract all that the dropped response was still allowed to use from the log entry's
+        # budget. Otherwise each request in the entry could read that many bytes, only to drop them.
         self._entry_remaining_bytes -= self.remaining_bytes
         if not isinstance(error, ResponseTooLargeError):
             self.read_error = error

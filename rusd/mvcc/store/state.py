@@ -181,7 +181,8 @@ class KeyspaceState:
         self.imported_revision = int.from_bytes(get(state, IMPORTED_REVISION_ROW) or b"", "big")
         """The history up to this revision came from a snapshot file, and may lack any record."""
         self.pending = PendingWrites(self.revision + 1)
-        # Ignore blocks that an unfinished bulk delete has staged at the next revision.
+        # A large delete writes its lists of deleted keys (tombstone blocks) before it commits.
+        # Ignore blocks beyond the current revision: their delete has not finished.
         found = tombstone_blocks.read_handles(state)
         self.tombstone_blocks = found[: tombstone_blocks.count_up_to(found, self.revision)]
         """The locations of the tombstone blocks (the rows written by bulk deletes) that are not
@@ -223,8 +224,8 @@ class KeyspaceState:
         """Returns a key's encoded KeyValue, or None if it is not cached or not live."""
         encoded_kv = self.young_cache.get(key)
         if encoded_kv is None:
-            # The old generation never holds a deleted key, because a delete evicts from both
-            # generations.
+            # The cache has two generations, young and old. A hit in the old one needs no check that
+            # the key still exists, because a delete evicts the key from both.
             encoded_kv = self.old_cache.get(key)
             if encoded_kv is not None:
                 self._cache_kv(key, encoded_kv)
@@ -306,8 +307,9 @@ class KeyspaceState:
 
     def _cache_kv(self, key: bytes, encoded_kv: bytes) -> None:
         if self.pending.changed_keys and self._is_young_cache_full():
-            # Skip caching. The generations cannot rotate while writes are pending, so a transaction
-            # that reads many values would grow the cache without bound.
+            # The cache is full, and cannot evict while writes are pending, because their values
+            # exist only in the cache. Skip caching, or a transaction that reads many values would
+            # grow the cache without bound.
             return
         self.young_cache[key] = encoded_kv
         self.young_cache_bytes += len(key) + len(encoded_kv)

@@ -122,8 +122,9 @@ class CatchUpQueue(Generic[S, W]):
                     shortest = revision, stream
                     min_length = length
                 candidates += 1
-                # Stop if no remaining candidate can be shorter: each has missed at least as many
-                # revisions as this one.
+                # A catch-up's length is at least its number of missed revisions, and all remaining
+                # candidates have missed at least `missed`. So stop once none of them can be
+                # shorter, or enough have been examined.
                 if min_length <= missed or candidates == _MAX_CANDIDATES:
                     return shortest
         assert shortest is not None
@@ -136,8 +137,9 @@ class CatchUpQueue(Generic[S, W]):
         else:
             self._balance_s -= duration_s
         if len(self._due) <= 1:
-            # With at most one revision due, the two policies do not compete, so neither builds up
-            # credit.
+            # `_balance_s` divides the time between two policies: oldest revision first, and
+            # shortest catch-up first. With at most one revision to serve they do not compete, so
+            # neither may build up credit.
             self._balance_s = 0.0
         if self._balance_s:
             self._is_shortest_next = self._balance_s < 0

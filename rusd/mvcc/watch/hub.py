@@ -387,8 +387,8 @@ class WatchHub:
             self._queued_txns = []
             self._queued_bytes = 0
             self._event_history.clear()
-            # The queued transactions were just dropped, so the broadcast that these streams await
-            # may never start.
+            # Wake the watch streams that are waiting for a broadcast of events to finish. The
+            # queued transactions were just dropped, so that broadcast may never start.
             self._notify_broadcast_waiters()
 
     def on_writable(self, sink: WatchSink) -> None:
@@ -441,8 +441,8 @@ class WatchHub:
             return
         self._queued_txns += transactions
         for _, changes in transactions:
-            # Only changes in a list take memory. Those of very large transactions stay in the
-            # backend.
+            # Count the queue's memory. Only changes that are given as a list take any: those of a
+            # very large transaction stay in the backend until they are delivered.
             if isinstance(changes, list):
                 self._queued_bytes += sum(
                     CHANGE_OVERHEAD_BYTES + len(key) + len(event) for key, event, _ in changes
@@ -473,8 +473,8 @@ class WatchHub:
             # The batch's events are not all in memory, so the cache of recent events would have a
             # gap. Clear the cache, so that unsynced watchers read from the backend meanwhile.
             self._event_history.clear()
-            # Safety: discarded changes cannot be broadcast. All watchers must become unsynced and
-            # read them from the backend, or they would miss these events.
+            # Safety: `DISCARDED_CHANGES` stands for events that were dropped to save memory. All
+            # watchers must become unsynced and read them from the backend, or they would miss them.
             if any(changes is DISCARDED_CHANGES for _, changes in transactions):
                 delivery = self._mark_all_unsynced(oldest_revision(transactions))
             else:
@@ -566,8 +566,8 @@ class WatchHub:
         If encoding them would delay all other watchers, it returns none, and these become unsynced.
         """
         yield from batch.index_by_key()
-        # Charge for every change in the range, because even one that the filter excludes takes
-        # time.
+        # Estimate the CPU cost of encoding, for `budget`. Every change in the watched key range
+        # counts, because even one that the filter excludes takes time to examine.
         cost = batch.count_changes(event_filter) * CHANGE_OVERHEAD_BYTES
         if not cost:
             return []
@@ -814,8 +814,9 @@ class WatchHub:
         for chunk in chunks:
             if not watcher.sink.accepts(chunk):
                 return
-            # As in etcd, the header of a catch-up response has the revision being caught up to, so
-            # header revisions never decrease. Clients resume after the last event.
+            # As in etcd, a catch-up response's header has the revision being caught up to, so
+            # header revisions never decrease. No event is skipped because of that: a client that
+            # reconnects resumes after its last event, not after the header's revision.
             watcher.sink.deliver(watcher, chunk._replace(revision=self._dispatched_revision))
             self.events_delivered += chunk.event_count
             watcher.next_revision = chunk.revision + 1

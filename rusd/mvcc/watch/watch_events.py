@@ -322,12 +322,13 @@ class EventHistory:
     def add(self, batch: EventBatch) -> None:
         """Caches the transactions of a newly applied batch."""
         if batch.first_revision != self._next_revision:
-            # The cache must not have a gap, which arises while there are no watchers. It was
-            # cleared when the last watcher left, but a batch that was still being loaded then may
-            # have been added afterwards.
+            # The cached revisions must be consecutive, but none are added while there are no
+            # watchers. So drop the older ones. Some may remain although the last watcher's removal
+            # cleared the cache: a batch that was still being loaded then is added later.
             self.clear()
         self._next_revision = batch.last_revision + 1
-        # A very large batch is not cached; it is read from the backend on demand.
+        # A batch that would fill the whole cache is read from the backend on demand instead. Clear
+        # the cache too, because the cached revisions must be consecutive.
         if batch.size_bytes >= self._limits.max_recent_events_bytes:
             self.clear()
             return

@@ -76,8 +76,8 @@ def open_sink(name: str, rotation: RotationConfig | None) -> LogSink:
 
 
 def _open_file(path: str, mode: int) -> int:
-    # O_NONBLOCK matters for paths such as /dev/stderr that lead to a pipe. It has no effect on a
-    # regular file.
+    # With O_NONBLOCK, a path that leads to a pipe, such as /dev/stderr, cannot block the member
+    # when the pipe's reader is slow. The flag has no effect on a regular file.
     flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
     return os.open(path, flags, mode)
 
