@@ -66,7 +66,7 @@ section, so the README can state their conditions in one sentence.
 """
 _README_ROW_COUNT: Final = 4
 _NOT_IN_OPERATION: Final = ("ctl-put", "start-empty")
-"""The rows that do not measure a serving member."""
+"""The rows that do not measure a serving member. `_deficit_count` names them in its text."""
 _SMALL_DEFICIT_RATIO: Final = 0.9
 
 
@@ -118,7 +118,8 @@ def _deficit_count(rows: Mapping[str, RecordedRow], tie_word: str = "level") -> 
     if worst := _worst_in_operation(rows):
         etcd, rusd, _ = rows[worst].cells()
         title = rows[worst].row.title
-        text += f' The worst for a serving member is "{title}", at {rusd} against etcd\'s {etcd}.'
+        text += " Apart from the CLI's CPU time and an empty member's startup,"
+        text += f' the worst is "{title}", at {rusd} against etcd\'s {etcd}.'
     return text
 
 
