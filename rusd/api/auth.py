@@ -22,7 +22,12 @@ from rusd.auth.errors import (
     AuthNotEnabledError,
     NoPasswordUserError,
 )
-from rusd.auth.password_hasher import LoginSource, PasswordHasher, check_password_length
+from rusd.auth.password_hasher import (
+    MAX_PASSWORD_BYTES,
+    LoginSource,
+    PasswordHasher,
+    check_password_length,
+)
 from rusd.auth.simple_tokens import TokenRecord, new_secret, secret_digest
 from rusd.auth.store import AuthIdentity
 from rusd.node.proposer import Proposer
@@ -36,11 +41,17 @@ from rusd.statemachine.apply_auth import AuthApplier
 from rusd.statemachine.entry import RequestKind
 from rusd.wire.address import client_network
 from rusd.wire.grpc import Code, Status
-from rusd.wire.service import Responder, UnaryCall
+from rusd.wire.memory_budget import Reservation
+from rusd.wire.service import Responder, UnaryCall, flow_of
 
 _SERVICE: Final = "/etcdserverpb.Auth/"
 
 _Request = TypeVar("_Request")
+
+_HASHING_CALL_BYTES: Final = 6 << 10
+"""The memory of a call that waits for bcrypt, besides its request: a task, its coroutines and a
+queued job. A client without an account can start tens of thousands of such calls.
+"""
 
 
 class AuthService:
@@ -179,6 +190,8 @@ class AuthService:
         work: Callable[[Responder, int, _Request], Coroutine[Any, Any, None]],
     ) -> BatchHandler:
         async def run(caller: Responder, tag: int, request: _Request) -> None:
+            reservation = Reservation(self._pipeline.memory, flow_of(caller))
+            reservation.resize(_HASHING_CALL_BYTES)
             try:
                 await work(caller, tag, request)
             except errors.CLIENT_ERRORS as error:
@@ -188,6 +201,8 @@ class AuthService:
             except Exception:
                 caller.fail(tag, errors.INTERNAL)
                 raise
+            finally:
+                reservation.release()
 
         def handle(call: UnaryCall, request: _Request) -> None:
             client, tag, _, _ = call
@@ -242,17 +257,19 @@ class AuthService:
         self, caller: Responder, tag: int, request: rpc.AuthenticateRequest
     ) -> None:
         await self._pipeline.barrier.confirm(ReadScope.CLUSTER)
-        name = request.name
+        # The login may wait long for its hash, and the memory budget counts only its request. So
+        # keep no second copy of text whose length the client chooses: no unknown user name, and no
+        # more of the password than bcrypt reads.
+        name = request.name if self._auth_store.find_user(request.name) is not None else ""
+        password = request.password[:MAX_PASSWORD_BYTES]
+        source = LoginSource(client_network(caller.remote), name)
         tokens = self._auth_applier.tokens
         try:
-            hashed, revision = await self._verify_password(
-                name, request.password, self._login_source(caller, name)
-            )
+            hashed, revision = await self._verify_password(name, password, source)
         except AuthError as error:
             if not isinstance(error, AuthNotEnabledError):
                 # Do not log an unknown name: it may be a password, typed in place of the name.
-                logged_name = name if self._auth_store.find_user(name) is not None else "(unknown)"
-                self._log.warn("invalid authentication was requested", user=logged_name)
+                self._log.warn("invalid authentication was requested", user=name or "(unknown)")
             raise
         if tokens.signs_tokens:
             signing = self._tasks.run(asyncio.to_thread, tokens.sign, AuthIdentity(name, revision))
@@ -264,12 +281,6 @@ class AuthService:
         login = TokenRecord(name, secret_digest(secret), sha256(hashed).digest())
         responder = _LoginResponder(caller, secret)
         self._proposer.propose(RequestKind.AUTHENTICATE, login.encode(), login, responder, tag)
-
-    def _login_source(self, caller: Responder, name: str) -> LoginSource:
-        return LoginSource(
-            client_network(caller.remote),
-            name if self._auth_store.find_user(name) is not None else "",
-        )
 
     async def _verify_password(
         self, name: str, password: str, source: LoginSource

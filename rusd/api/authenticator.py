@@ -95,16 +95,21 @@ class StreamIdentity:
         self.user_name = ""
         """The name of the stream's user; empty until the stream has been authenticated."""
 
+    def identify_request(self) -> AuthIdentity | None:
+        """Like `identity`, for a client's request, which counts as a use of the stream's token.
+        Otherwise the token of a client that only renews a lease would expire, and some client
+        libraries never log in again.
+        """
+        if self.user_name:
+            self._authenticator.extend_token(self._stream.head)
+        return self.identity()
+
     def identity(self) -> AuthIdentity | None:
         """Returns the stream's user name with the current auth revision, or None if the client is
         anonymous. Raises `InvalidAuthTokenError`.
-
-        Each call counts as a use of the stream's token. Otherwise the token of a client that only
-        renews a lease would expire, and some client libraries never log in again.
         """
         store = self._authenticator.store
         if self.user_name:
-            self._authenticator.extend_token(self._stream.head)
             return store.identity(self.user_name)
         identity = self._authenticator.identify_stream(self._stream)
         # Remember the user for the rest of the stream only if the token has the current auth

@@ -379,7 +379,7 @@ class KeepAliveStream:
     def _may_renew(self, lease: int) -> bool:
         """Returns whether the stream's user may renew a lease, and ends the stream if not."""
         try:
-            self._authorizer.check_lease_write(self._user.identity(), lease)
+            self._authorizer.check_lease_write(self._user.identify_request(), lease)
         except AuthError as error:
             self._user.report_denial(error, LeaseKeepAliveRequest(ID=lease))
             self.finish(errors.status_of(error))

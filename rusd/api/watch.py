@@ -280,7 +280,7 @@ class WatchStream:
         otherwise "".
         """
         try:
-            self._auth_store.check(self._user.identity(), READ, key, range_end)
+            self._auth_store.check(self._user.identify_request(), READ, key, range_end)
         except AuthError as error:
             self._user.report_denial(error, WatchCreateRequest(key=key, range_end=range_end))
             return _cancel_reason(error)

@@ -44,7 +44,7 @@ class LoginSource(NamedTuple):
 MIN_BCRYPT_COST: Final = 4
 MAX_BCRYPT_COST: Final = 31
 DEFAULT_BCRYPT_COST: Final = 10
-_MAX_PASSWORD_BYTES: Final = 72
+MAX_PASSWORD_BYTES: Final = 72
 """bcrypt ignores the bytes beyond this length."""
 
 _HASH_COST_S: Final = 0.05
@@ -125,7 +125,7 @@ class PasswordHasher:
         work. Without `use_cache`, it runs bcrypt even for a password that has matched before.
         """
         # As in etcd, a login may have a longer password, whose excess bytes are ignored.
-        encoded = password.encode()[:_MAX_PASSWORD_BYTES]
+        encoded = password.encode()[:MAX_PASSWORD_BYTES]
         hashed = hashed or self._dummy_hash
         cache_key = self._cache_key(encoded, hashed) if use_cache else None
         return cast(bool, await self._submit(source, encoded, hashed.decode(), cache_key))
@@ -269,5 +269,5 @@ class PasswordHasher:
 
 def check_password_length(password: str) -> None:
     """Raises `PasswordTooLongError` for a password that bcrypt would truncate."""
-    if len(password.encode()) > _MAX_PASSWORD_BYTES:
+    if len(password.encode()) > MAX_PASSWORD_BYTES:
         raise PasswordTooLongError

@@ -119,6 +119,11 @@ class _Share:
             child.charged_s += cost_s
         return child
 
+    def forget_children(self) -> None:
+        """Drops all children, none of which may have items."""
+        self.children.clear()
+        self._heap.clear()
+
     def largest(self) -> "_Share":
         return max(self.children.values(), key=lambda child: child.size_bytes)
 
@@ -173,7 +178,11 @@ class FairQueue(Generic[T]):
         return item
 
     def remove(self, matches: Callable[[T], bool]) -> list[T]:
-        """Removes and returns all matching items, those of each flow in order."""
+        """Removes and returns all matching items, those of each flow in order.
+
+        It also forgets the charges of the connections of each user who then has no items. A client
+        could otherwise leave a million of them behind, by queueing work and abandoning it.
+        """
         removed: list[T] = []
         for user in self._root.children.values():
             for connection in user.children.values():
@@ -184,6 +193,8 @@ class FairQueue(Generic[T]):
                         self._count(user, connection, -1, -size)
                     else:
                         connection.items.append((item, size))
+            if not user.count:
+                user.forget_children()
         return removed
 
     def _count(self, user: _Share, connection: _Share, count: int, size_bytes: int) -> None:

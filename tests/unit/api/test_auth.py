@@ -381,6 +381,23 @@ async def test_login_reports_shutdown_as_retryable_and_a_bug_as_internal(tmp_pat
 
 
 @pytest.mark.medium
+async def test_waiting_login_is_counted_and_keeps_only_what_bcrypt_reads(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with auth_service(tmp_path) as service:
+        await service.call_all_ok(*CREATE_ROOT, ENABLE)
+        memory = service.member.services.watch.memory
+        seen: list[tuple[int, bool]] = []
+
+        async def verify(password: str, *_: object, **__: bool) -> bool:
+            seen.append((len(password), memory.reserved_bytes > 0))
+            return False
+
+        monkeypatch.setattr(service.passwords, "verify", verify)
+        assert await service.log_in("root", "p" * 4000) == errors.AUTH_FAILED
+        assert (seen, memory.reserved_bytes) == ([(72, True)], 0)
+
+
 async def test_logins_of_unknown_users_share_one_queue_per_address(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -342,6 +342,13 @@ async def test_each_request_on_a_stream_extends_its_token(tmp_path: Path, is_wat
                     assert harness.keep_alive(stream, LEASE_OF_A) == [1000]
             assert accepts_token(tokens, token) == is_valid
 
+        tokens.add(TokenRecord("both", secret_digest("letters"), b""), replica.applied_index)
+        now += 200
+        for notify in authority.store.on_change:  # it rechecks the stream's permissions
+            notify()
+        now += 200
+        assert not accepts_token(tokens, token), "only the client's requests count"
+
 
 async def test_streams_survive_token_expiry_but_password_change_ends_watch(
     tmp_path: Path,

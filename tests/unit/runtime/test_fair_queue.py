@@ -64,6 +64,17 @@ def test_shed_takes_newest_item_of_largest_user() -> None:
     assert (queue.pop(), len(queue)) == (2, 0)
 
 
+def test_removing_all_items_of_a_user_forgets_its_connections() -> None:
+    queue: FairQueue[str] = FairQueue()
+    for connection in range(100):
+        queue.push(("gone", connection), "abandoned")
+    queue.push(("busy", 1), "waiting")
+    assert len(queue.remove(lambda item: item == "abandoned")) == 100
+    assert [len(user.children) for user in queue._root.children.values()] == [0, 1]
+    queue.push(("gone", 1), "new")
+    assert {queue.pop(), queue.pop()} == {"waiting", "new"}
+
+
 def test_equal_costs_give_round_robin_on_both_levels() -> None:
     """This is how logins are ordered, by address and user."""
     queue: FairQueue[tuple[Flow, str]] = FairQueue()
