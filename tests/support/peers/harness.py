@@ -287,5 +287,12 @@ async def proxied_pair(
     async with connected_members(2, limits) as (one, two), proxy_to(two.port, bytes_per_s) as proxy:
         one.peers.update_members({}, ())
         one.peers.update_members({2: [proxy.url]}, ())
-        await eventually(lambda: proxy.accepted == 2 and one.is_connected_to(two))
+        # The proxy's connections are not counted, because a dial that times out is repeated.
+        # Meanwhile a link may use a reverse connection, which bypasses the proxy.
+        peer = one.peers._peers[2]
+        await eventually(
+            lambda: (
+                one.is_connected_to(two) and not (peer.control.is_reverse or peer.bulk.is_reverse)
+            )
+        )
         yield one, two, proxy

@@ -571,7 +571,9 @@ async def test_each_distinct_dial_error_is_logged_once() -> None:
 
 
 async def test_inbound_connection_interrupts_backoff() -> None:
-    one = Node(1, limits=PeerLimits(max_backoff=1000.0))
+    # A dial that timed out would be repeated only after the backoff.
+    limits = PeerLimits(max_backoff=1000.0, connect_timeout=TIMEOUT_S, hello_timeout=TIMEOUT_S)
+    one = Node(1, limits=limits)
     two = Node(2)
     async with listening(one):
         await two.listen()
