@@ -307,6 +307,8 @@ async def running(
 ) -> AsyncIterator[RunningMember]:
     """Runs a single-member cluster. Takes the parameters of `RunningMember.open_at`."""
     member = await RunningMember.open_at(directory, *flags, **open_options)
+    # Otherwise the member would report a busy machine as a stalled disk.
+    member.jobs.disk_stall_monitor._stall_timeout_s = WAIT_TIMEOUT_S
     try:
         member.start()
         await member.wait_until_ready()

@@ -182,7 +182,8 @@ async def test_peer_auth_check_follows_auth_and_the_listener(tmp_path: Path) -> 
 
 
 async def test_fsync_check_reports_a_write_that_has_not_returned(tmp_path: Path) -> None:
-    async with running(tmp_path, "--heartbeat-interval=20", "--election-timeout=100") as member:
+    async with running(tmp_path) as member:
+        member.jobs.disk_stall_monitor._stall_timeout_s = 0.1
         disk = BlockableDisk(member.wal)
         disk.block()
         member.submit(RequestKind.PUT, PutRequest(key=b"k"))
