@@ -14,7 +14,6 @@ from rusd.wire.http import HttpExchange, HttpRequest, HttpResponse
 from rusd.wire.memory_budget import Reservation
 from rusd.wire.refusals import Limit
 from rusd.wire.server import ServerLimits
-from tests.support.files import count_readable
 from tests.support.node.virtual_time import in_virtual_time, now
 from tests.support.wire.harness import TIMEOUT_S, RunningServer, dial, read_until_closed, serving
 from tests.support.wire.memory_socket import MemorySocket
@@ -238,17 +237,18 @@ def test_stalled_request_closes_connection(case: str) -> None:
             assert response.endswith(b"GET /a  ")
 
 
-def test_slow_upload_continues_while_it_progresses() -> None:
-    head = POST + b"Content-Length: 10000\r\nConnection: close\r\n\r\n"
-    with (
-        serving(ServerLimits(idle_timeout=2, check_interval=0.05)) as running,
-        running.dial_and_send(head) as raw,
-        running.dial_and_send(STALLED_REQUESTS["head"]) as later,
-    ):
-        sent = 0
-        while not count_readable([later], 0.05):  # until the timeout has passed for both
-            sent += raw.send(b"a")
-        assert round_trip(raw, bytes(10_000 - sent)).startswith(b"HTTP/1.1 200 ")
+@pytest.mark.usefixtures("virtual_clock")
+@in_virtual_time
+async def test_slow_upload_continues_while_it_progresses() -> None:
+    server = VirtualServer(idle_timeout=2, check_interval=0.05)
+    server._check_timeouts()  # starts the periodic check, as `listen` would
+    upload = await server.dial(POST + b"Content-Length: 100\r\nConnection: close\r\n\r\n")
+    stalled = await server.dial(STALLED_REQUESTS["head"])
+    for _ in range(100):
+        await asyncio.sleep(0.05)
+        await upload.deliver(b"a")
+    assert stalled.closed
+    assert take_statuses(upload) == [200]
 
 
 def test_large_headers_are_served(raw: socket.socket) -> None:
