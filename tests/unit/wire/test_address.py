@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 import uvloop
 
+from rusd.runtime.resolver import look_up_host
 from rusd.wire.address import client_network, connect, remote_address
 from tests.support.fake_dns import fake_dns
 from tests.support.node.virtual_time import in_virtual_time, now
@@ -82,10 +83,14 @@ async def test_silent_address_does_not_hide_the_next() -> None:
         # With its backlog full, a listener drops packets like a firewall.
         with socket.create_server(silent, backlog=0), socket.create_connection(silent):
             dns.records["peer"] = ("127.0.0.2",)
+            # The result of a slow lookup is reused, so only the dial can use up the short timeout.
+            dns.stalled.add("peer")
+            dns.released.set()
+            await look_up_host("peer").wait()
             with pytest.raises(TimeoutError, match=r"dial peer:\d+ at 127\.0\.0\.2: i/o timeout"):
-                await connect(asyncio.Protocol, "peer", port, 1)
-            dns.records["peer"] += ("127.0.0.1",)
-            transport, _ = await connect(asyncio.Protocol, "peer", port, 20)
+                await connect(asyncio.Protocol, "peer", port, 0.1)
+            dns.records["both"] = ("127.0.0.2", "127.0.0.1")
+            transport, _ = await connect(asyncio.Protocol, "both", port, 20)
             transport.close()
 
 
