@@ -146,17 +146,28 @@ def test_deadline_removes_waiter_from_queue(
     client: CompatClient, server: Member, request: pytest.FixtureRequest
 ) -> None:
     expected = {grpc.StatusCode.DEADLINE_EXCEEDED}
-    timeout_s = 3  # the key stays if the deadline passes while it is being written
     if request.node.callspec.params["server"] == "reference":
         # etcd may reset the stream at the deadline, with the HTTP/2 error code CANCEL.
         expected.add(grpc.StatusCode.CANCELLED)
-    name = b"deadline"
-    assert client.call("Lock", lock.LockRequest(name=name)).code == "OK"
-    with server.channel() as channel, pytest.raises(grpc.RpcError) as caught:
-        UNARY_METHODS[lock.LockRequest].bind(channel)(
-            lock.LockRequest(name=name), timeout=timeout_s
-        )
-    assert caught.value.code() in expected
+
+    def expires_in_the_queue(name: bytes, timeout_s: float) -> bool:
+        assert client.call("Lock", lock.LockRequest(name=name)).code == "OK"
+        with server.channel() as channel:
+            method = UNARY_METHODS[lock.LockRequest].bind(channel)
+            call = method.future(lock.LockRequest(name=name), timeout=timeout_s)
+            wait_for(lambda: has_keys(client, name, 2) or call.done(), TIMEOUT_S, "the waiter")
+            was_queued = not call.done()
+            assert call.code() in expected
+        return was_queued
+
+    # The key stays if the deadline passes while the key is being written. On a busy machine, the
+    # test therefore starts again with another lock and a later deadline.
+    for timeout_s in (1, 5, TIMEOUT_S):
+        name = b"deadline-%d" % timeout_s
+        if expires_in_the_queue(name, timeout_s):
+            break
+    else:
+        pytest.fail("the waiter's key was not written before the deadline")
     wait_for(partial(has_keys, client, name, 1), TIMEOUT_S, "deletion of the waiter's key")
 
 
