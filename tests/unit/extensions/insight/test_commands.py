@@ -34,13 +34,15 @@ def member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Member]:
 
 @pytest.fixture
 def client(member: Member) -> Iterator[CtlClient]:
-    client = CtlClient(GlobalFlags.with_defaults(endpoints=(member.endpoint,)))
+    settings = GlobalFlags.with_defaults(endpoints=(member.endpoint,), command_timeout=TIMEOUT_S)
+    client = CtlClient(settings)
     yield client
     client.close()
 
 
 def run_ctl(member: Member, *args: str) -> Result:
-    return invoke_cli(ctl, ["--endpoints", member.endpoint, *args])
+    flags = ["--endpoints", member.endpoint, f"--command-timeout={TIMEOUT_S}s"]
+    return invoke_cli(ctl, [*flags, *args])
 
 
 def put(client: CtlClient, values: dict[str, str], lease: int = 0) -> int:
