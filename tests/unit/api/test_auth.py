@@ -380,7 +380,6 @@ async def test_login_reports_shutdown_as_retryable_and_a_bug_as_internal(tmp_pat
         assert await login == stopped
 
 
-@pytest.mark.medium
 async def test_waiting_login_is_counted_and_keeps_only_what_bcrypt_reads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -398,6 +397,7 @@ async def test_waiting_login_is_counted_and_keeps_only_what_bcrypt_reads(
         assert (seen, memory.reserved_bytes) == ([(72, True)], 0)
 
 
+@pytest.mark.medium
 async def test_logins_of_unknown_users_share_one_queue_per_address(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -376,7 +376,7 @@ async def test_accepts_pause_while_whole_messages_wait_for_cpu_time(
         first_bytes = 1 if is_trickled else 0
         for transport in transports * first_bytes:
             transport.data_received(hello[:first_bytes])
-            transport.run_step()
+        await until(lambda: not acceptor._scheduler.queued_count, "the first bytes are processed")
         acceptor._scheduler.exhaust_slice()
         for transport in transports:
             transport.data_received(hello[first_bytes:])
