@@ -195,7 +195,7 @@ class RaftCore:
     def send_timeout_now(self, to: int, reason: bytes) -> None:
         """Tells a voter to campaign immediately."""
         self.messages.append(
-            Message(MessageKind.TIMEOUT_NOW, to, self.id, self.term, context=reason)
+            Message(MessageKind.TIMEOUT_NOW, to=to, sender=self.id, term=self.term, context=reason)
         )
 
     def step_down(self, successor: int, reason: bytes) -> None:
@@ -306,7 +306,14 @@ class RaftCore:
         reply = _STALE_TERM_REPLY_KINDS.get(message.kind)
         if reply is not None and message.term > 0:
             self.messages_after_sync.append(
-                Message(reply, message.sender, self.id, self.term, index=message.index, reject=True)
+                Message(
+                    reply,
+                    to=message.sender,
+                    sender=self.id,
+                    term=self.term,
+                    index=message.index,
+                    reject=True,
+                )
             )
 
     # Roles.
@@ -382,12 +389,12 @@ class RaftCore:
         return [
             Message(
                 kind,
-                member,
-                self.id,
-                term,
-                log.last_term,
-                log.last_index,
-                log.commit,
+                to=member,
+                sender=self.id,
+                term=term,
+                log_term=log.last_term,
+                index=log.last_index,
+                commit=log.commit,
                 hint=log.term(log.commit),
                 context=context,
                 epoch=log.history.epoch_at(log.commit),
@@ -460,9 +467,9 @@ class RaftCore:
         log = self.log
         return Message(
             kind,
-            to,
-            self.id,
-            term,
+            to=to,
+            sender=self.id,
+            term=term,
             commit=log.commit,
             reject=not granted,
             hint=log.term(log.commit),
@@ -598,9 +605,9 @@ class RaftCore:
         self.messages.append(
             Message(
                 MessageKind.APPEND_REPLY,
-                message.sender,
-                self.id,
-                message.term,
+                to=message.sender,
+                sender=self.id,
+                term=message.term,
                 commit=self.divergence.index,
                 reject=True,
                 context=DIVERGENCE_LOSS if self.divergence.is_loss else DIVERGENCE_CONFLICT,
@@ -611,9 +618,9 @@ class RaftCore:
         self.messages_after_sync.append(
             Message(
                 MessageKind.APPEND_REPLY,
-                message.sender,
-                self.id,
-                self.term,
+                to=message.sender,
+                sender=self.id,
+                term=self.term,
                 index=index,
                 commit=self.log.commit,
             )
@@ -624,11 +631,11 @@ class RaftCore:
         self.messages_after_sync.append(
             Message(
                 MessageKind.APPEND_REPLY,
-                message.sender,
-                self.id,
-                self.term,
-                hint_term,
-                message.index,
+                to=message.sender,
+                sender=self.id,
+                term=self.term,
+                log_term=hint_term,
+                index=message.index,
                 reject=True,
                 hint=hint,
             )
@@ -651,9 +658,9 @@ class RaftCore:
         self.messages.append(
             Message(
                 MessageKind.HEARTBEAT_REPLY,
-                message.sender,
-                self.id,
-                self.term,
+                to=message.sender,
+                sender=self.id,
+                term=self.term,
                 index=self._received_index,
                 hint=log.applied,
                 context=message.context,
@@ -734,7 +741,9 @@ class RaftCore:
         if self.leader == NO_MEMBER or self.id not in self.members:
             raise ProposalDroppedError("no leader is known")
         self.messages.append(
-            Message(MessageKind.PROPOSE, self.leader, self.id, self.term, entries=entries)
+            Message(
+                MessageKind.PROPOSE, to=self.leader, sender=self.id, term=self.term, entries=entries
+            )
         )
 
     def read_index(self, context: bytes) -> bool:
@@ -745,7 +754,13 @@ class RaftCore:
         if self.leader == NO_MEMBER or self.id not in self.members:
             return False
         self.messages.append(
-            Message(MessageKind.READ_INDEX, self.leader, self.id, self.term, context=context)
+            Message(
+                MessageKind.READ_INDEX,
+                to=self.leader,
+                sender=self.id,
+                term=self.term,
+                context=context,
+            )
         )
         return True
 
@@ -756,7 +771,9 @@ class RaftCore:
         elif self.leader != NO_MEMBER:
             context = to.to_bytes(8, "big")
             self.messages.append(
-                Message(MessageKind.TRANSFER_LEADER, self.leader, self.id, context=context)
+                Message(
+                    MessageKind.TRANSFER_LEADER, to=self.leader, sender=self.id, context=context
+                )
             )
 
     # Progress reports from the node.

@@ -357,12 +357,12 @@ class Leader:
             self.core.messages.append(
                 Message(
                     _APPEND,
-                    member,
-                    self.core.id,
-                    self.term,
-                    log.term(previous),
-                    previous,
-                    commit,
+                    to=member,
+                    sender=self.core.id,
+                    term=self.term,
+                    log_term=log.term(previous),
+                    index=previous,
+                    commit=commit,
                     entries=entries,
                     context=b"" if entries or self._needs_reply(progress) else COMMIT_ONLY,
                     epoch=log.history.epoch_at(previous),
@@ -433,7 +433,12 @@ class Leader:
         epoch = log.history.epoch_at(log.applied)
         core.messages.append(
             Message(
-                MessageKind.SNAPSHOT, member, core.id, self.term, snapshot=snapshot, epoch=epoch
+                MessageKind.SNAPSHOT,
+                to=member,
+                sender=core.id,
+                term=self.term,
+                snapshot=snapshot,
+                epoch=epoch,
             )
         )
         progress.become_snapshot(snapshot.index)
@@ -462,9 +467,9 @@ class Leader:
         core.messages.append(
             Message(
                 MessageKind.HEARTBEAT,
-                member,
-                core.id,
-                self.term,
+                to=member,
+                sender=core.id,
+                term=self.term,
                 commit=known,
                 context=context,
                 epoch=self.log.history.epoch_at(known),
@@ -581,9 +586,9 @@ class Leader:
         core.messages.append(
             Message(
                 MessageKind.READ_INDEX_REPLY,
-                member,
-                core.id,
-                self.term,
+                to=member,
+                sender=core.id,
+                term=self.term,
                 index=index,
                 context=context,
                 epoch=self.log.history.epoch_at(index),
