@@ -61,10 +61,11 @@ from rusd.node.response_header import ResponseHeaderEncoder
 from rusd.pb.rpc_pb2 import RangeRequest
 from rusd.runtime.fair_semaphore import FairSemaphore
 from rusd.runtime.log import Logger
+from rusd.runtime.log.throttle import LogThrottle
 from rusd.runtime.steps import Scheduler, StartOperation, Steps, Task, wait_for
 from rusd.runtime.tasks import BackgroundTasks
 from rusd.statemachine.apply import REQUEST_PARSERS
-from rusd.wire.grpc import Status
+from rusd.wire.grpc import Code, Status
 from rusd.wire.memory_budget import (
     UNRESERVED_BYTES,
     MemoryBudget,
@@ -199,6 +200,8 @@ class Pipeline:
         memory: MemoryBudget,
         slow_request_s: float,
         log: Logger,
+        throttle: LogThrottle,
+        has_leader: Callable[[], bool],
     ) -> None:
         """`slow_request_s` is --warning-unary-request-duration."""
         self._proposer = proposer
@@ -209,6 +212,8 @@ class Pipeline:
         self.memory = memory
         self._slow_request_s = slow_request_s
         self._log = log
+        self._throttle = throttle
+        self._has_leader = has_leader
         self.scheduler = Scheduler(keyspace.now)
         self.disk_slots = FairSemaphore(MAX_FETCHED_BYTES)
         self.waiting: dict[Call[Any], Task] = {}
@@ -398,7 +403,7 @@ class Pipeline:
             self._log_if_slow(call, response_bytes=len(outcome))
         else:
             call.client.fail(call.tag, outcome)
-            self._log_if_slow(call, response_bytes=0)
+            self._log_if_slow(call, response_bytes=0, failure=outcome)
 
     def _status_of(self, call: Call[R], error: Exception) -> Status:
         if isinstance(error, AuthError) and isinstance(call.client, StreamedCall):
@@ -418,13 +423,19 @@ class Pipeline:
         asyncio.get_running_loop().call_exception_handler(context)
         return errors.INTERNAL
 
-    def _log_if_slow(self, call: Call[R], *, response_bytes: int) -> None:
+    def _log_if_slow(
+        self, call: Call[R], *, response_bytes: int, failure: Status | None = None
+    ) -> None:
         took_s = self.keyspace.now() - call.started_at
         if took_s > self._slow_request_s:
             # The request's keys are logged only for an authenticated user, or while auth is
             # disabled. An unauthenticated client must not be able to fill the log with its keys.
             is_known = call.identity is not None or not self.authenticator.store.enabled
-            self._log.warn(
+            write: Callable[..., None] = self._log.warn
+            if failure is not None and (failure.code == Code.UNAVAILABLE or not self._has_leader()):
+                # In an outage every call fails, and a line for each would bury the cause.
+                write = partial(self._throttle.event, "warn", "failed call", error=failure.message)
+            write(
                 "request stats",
                 took=format_duration(took_s),
                 expected_duration=format_duration(self._slow_request_s),

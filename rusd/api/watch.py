@@ -23,6 +23,7 @@ from rusd.mvcc.watch.hub import Watcher, WatchHub
 from rusd.mvcc.watch.watch_events import EventChunk, WatchFilter, split_into_fragments
 from rusd.node.response_header import ResponseHeaderEncoder
 from rusd.pb.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
+from rusd.runtime.log.throttle import LogThrottle
 from rusd.statemachine.authorizer import READ
 from rusd.wire.grpc import Status
 from rusd.wire.limits import STREAM_OVERHEAD_BYTES
@@ -63,6 +64,7 @@ class WatchService:
         progress_interval: float,
         authenticator: Authenticator,
         pool: MemoryPool,
+        throttle: LogThrottle,
     ) -> None:
         """`max_response_bytes` is the size above which responses are split for watchers that set
         `fragment`. `progress_interval` is the time between progress notifications, in seconds.
@@ -74,6 +76,7 @@ class WatchService:
         self.authenticator = authenticator
         self.memory = pool.transfers
         self._pool = pool
+        self.throttle = throttle
         self.watcher_bytes = 0
         """The memory of all watchers, without that of their ranges."""
         self.streams: set[WatchStream] = set()
@@ -407,6 +410,21 @@ class WatchStream:
 
     def on_compacted(self, watcher: Watcher, revision: int, /) -> None:
         """Cancels a watcher whose next events were compacted."""
+        is_new = watcher.unsynced_at is None
+        cause = "it asked for old revisions" if is_new else "it fell behind"
+        remote, user = self.client
+        self._service.throttle.event(
+            "warn",
+            "compacted watcher",
+            f"canceled a watcher: {cause}, and its next events have been compacted",
+            remote_addr=remote,
+            user=user,
+            watch_id=watcher.id,
+            key=watcher.event_filter.start,
+            next_revision=watcher.next_revision,
+            compact_revision=revision,
+            current_revision=self._keyspace.revision,
+        )
         del self._watchers_by_id[watcher.id]
         self._release(watcher)
         # As in etcd, the header of a response that reports a compaction has revision 0.

@@ -15,7 +15,7 @@ from rusd.node.leadership.ranking import TransferReason
 from rusd.node.remediation_log import RemediationLog
 from rusd.node.replica import Replica
 from rusd.runtime.histogram import Histogram
-from rusd.runtime.log import Logger
+from rusd.runtime.log.throttle import LogThrottle
 from rusd.runtime.tasks import PeriodicTask
 
 _POLL_INTERVAL_S: Final = 0.2
@@ -39,14 +39,14 @@ class DiskStallMonitor:
         fsyncs: Histogram,
         stall_timeout_s: float,
         remediation_log: RemediationLog,
-        log: Logger,
+        throttle: LogThrottle,
     ) -> None:
         """A write counts as stalled after `stall_timeout_s` seconds."""
         self._replica = replica
         self._leadership = leadership
         self._stall_timeout_s = stall_timeout_s
         self._remediation_log = remediation_log
-        self._log = log
+        self._throttle = throttle
         self._periodic = PeriodicTask(_POLL_INTERVAL_S, self._poll)
         self._is_stalled = False
         self._fsyncs = fsyncs
@@ -102,15 +102,15 @@ class DiskStallMonitor:
             replica.is_wal_writing and self._is_slow() and replica.disk_full_error is None
         )
         is_stalled = is_wal_stalled or replica.write_stall_s > self._stall_timeout_s
-        if is_stalled != self._is_stalled:
-            self._is_stalled = is_stalled
-            if is_stalled:
-                target = "WAL" if is_wal_stalled else "RocksDB"
-                self._remediation_log.record(
-                    "stalled",
-                    f"{target} writes are stalled; the other members continue without this disk",
-                )
-            else:
-                self._log.info("writes are no longer stalled")
-        if is_stalled:
-            self._leadership.review()
+        was_stalled = self._is_stalled
+        self._is_stalled = is_stalled
+        if not is_stalled:
+            self._throttle.end_condition("disk", "writes are no longer stalled")
+            return
+        target = "WAL" if is_wal_stalled else "RocksDB"
+        text = f"{target} writes are stalled; the other members continue without this disk"
+        if not was_stalled:
+            self._remediation_log.record_without_logging("stalled", text)
+        write_s = replica.recent_write_s if is_wal_stalled else replica.write_stall_s
+        self._throttle.condition("disk", text, age_s=write_s, is_leader=replica.is_leader)
+        self._leadership.review()

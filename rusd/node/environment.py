@@ -114,6 +114,8 @@ class Environment:
     """The wall clock, as Unix time."""
     thread_time: Callable[[], float] = clocks.thread_time
     """CPU time that the calling thread has used."""
+    run_queue_time: Callable[[], float | None] = syscalls.run_queue_time
+    """How long the calling thread has waited for a CPU, or None if that is unknown."""
     count_sleeps: Callable[[], int] | None = frequent_syscalls.count_sleeps
     """How often the calling thread has slept in the kernel. None if `now` never runs without it."""
     sleep: Callable[[float], None] = clocks.sleep

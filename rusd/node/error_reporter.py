@@ -17,6 +17,7 @@ from rusd.node.errors import CorruptDataDirError
 from rusd.pb.fields import is_repeated
 from rusd.pb.rpc_pb2 import TxnRequest
 from rusd.runtime.log import Logger
+from rusd.runtime.log.throttle import LogThrottle
 from rusd.runtime.ownership import permission_advice
 from rusd.statemachine.apply import REQUEST_PARSERS
 from rusd.statemachine.entry import RequestKind
@@ -30,8 +31,6 @@ DISK_FULL_ADVICE: Final = "free up disk space and restart the member; no acknowl
 
 _REPEAT_INTERVAL_S: Final = 60.0
 """The minimum interval between log lines about the same error."""
-_MAX_DISTINCT_ERRORS: Final = 100
-"""The maximum number of distinct errors that are logged within `_REPEAT_INTERVAL_S` seconds."""
 
 _LOGGED_FIELDS: Final = ("key", "range_end")
 """The only request fields whose contents are logged. Keys help identify the client application."""
@@ -58,34 +57,13 @@ def advice_fields(error: Exception) -> dict[str, str]:
     return {}
 
 
-class _LogRateLimiter:
-    """Suppresses repeated log lines about the same error for `_REPEAT_INTERVAL_S` seconds."""
-
-    def __init__(self, now: Callable[[], float]) -> None:
-        self._now = now
-        self._logged_at: dict[str, float] = {}
-        """When each error was last logged, oldest first."""
-
-    def should_log(self, error_key: str) -> bool:
-        """Returns whether to log this error now, and records it if so."""
-        times = self._logged_at
-        now = self._now()
-        while times and next(iter(times.values())) + _REPEAT_INTERVAL_S <= now:
-            del times[next(iter(times))]
-        if error_key in times or len(times) >= _MAX_DISTINCT_ERRORS:
-            return False
-        times[error_key] = now
-        return True
-
-
 class CorruptionReporter:
     """Logs and counts the corrupt data that this member has found since startup, in reads and in
     background checksum verification (scrubs).
     """
 
     def __init__(self, log: Logger, now: Callable[[], float] = REAL_ENVIRONMENT.now) -> None:
-        self._log = log
-        self._rate_limiter = _LogRateLimiter(now)
+        self._throttle = LogThrottle(log, now, _REPEAT_INTERVAL_S)
         self.found = False
         self.last_error = ""
         """The text of the latest corruption error; empty if there was none."""
@@ -95,22 +73,22 @@ class CorruptionReporter:
     def report(self, error: BackendError) -> None:
         """Logs a failed read with advice for the operator, and records it if it is corruption."""
         if not isinstance(error, CorruptBackendError):
-            if self._rate_limiter.should_log(str(error)):
-                self._log.error("failed to read the database", error=error, advice="check the disk")
+            self._log_error("failed to read the database", error, advice="check the disk")
             return
         self.last_error = str(error)
         self.found = True
         self.count += 1
-        if self._rate_limiter.should_log(str(error)):
-            self._log.error("failed to read corrupt data", error=error, advice=CORRUPTION_ADVICE)
+        self._log_error("failed to read corrupt data", error, advice=CORRUPTION_ADVICE)
+
+    def _log_error(self, message: str, error: BackendError, advice: str) -> None:
+        self._throttle.event("error", str(error), message, error=str(error), advice=advice)
 
 
 class InternalErrorReporter:
     """Logs the internal errors (bugs in rusd) that occur while requests are applied."""
 
     def __init__(self, log: Logger, now: Callable[[], float] = REAL_ENVIRONMENT.now) -> None:
-        self._log = log
-        self._rate_limiter = _LogRateLimiter(now)
+        self._throttle = LogThrottle(log, now, _REPEAT_INTERVAL_S)
 
     def report(self, error: Exception, kind: int, message: bytes) -> None:
         """Logs an internal error with its stack trace and a summary of the request, without its
@@ -118,16 +96,17 @@ class InternalErrorReporter:
         """
         frames = traceback.extract_tb(error.__traceback__)
         location = f"{frames[-1].filename}:{frames[-1].lineno}" if frames else ""
-        if self._rate_limiter.should_log(f"{type(error).__name__} {location}"):
-            self._log.error(
-                "internal error: a request failed and changed nothing; please report this bug",
-                error=f"{type(error).__name__}: {error}",
-                request=f"{RequestKind(kind).name} {_summarize_request(kind, message)}"[
-                    :_MAX_SUMMARY_CHARS
-                ],
-                size=len(message),
-                stacktrace="".join(traceback.format_exception(error)),
-            )
+        self._throttle.event(
+            "error",
+            f"{type(error).__name__} {location}",
+            "internal error: a request failed and changed nothing; please report this bug",
+            error=f"{type(error).__name__}: {error}",
+            request=f"{RequestKind(kind).name} {_summarize_request(kind, message)}"[
+                :_MAX_SUMMARY_CHARS
+            ],
+            size=len(message),
+            stacktrace="".join(traceback.format_exception(error)),
+        )
 
 
 def _summarize_request(kind: int, message: bytes) -> str:

@@ -23,6 +23,7 @@ from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
 from rusd.node.role import ClusterRole
 from rusd.pb.rpc_pb2 import LeaseCheckpoint, LeaseCheckpointRequest
+from rusd.runtime.log.throttle import LogThrottle
 from rusd.runtime.steps import batched
 from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.lessor import Lease, Lessor
@@ -70,6 +71,7 @@ class LeaseExpirer:
         role: ClusterRole,
         failover_grace_s: float,
         now: Callable[[], float],
+        throttle: LogThrottle,
     ) -> None:
         """`failover_grace_s` is the number of seconds added to every lease after a failover,
         because the previous leader may have renewed leases until its election timeout passed.
@@ -87,6 +89,7 @@ class LeaseExpirer:
         role.on_change.append(self._on_role_change)
         self._loop = asyncio.get_running_loop()
         self._now = now
+        self._throttle = throttle
         self._timer: asyncio.TimerHandle | None = None
         self._next_tick_at = inf
         """When the next periodic expiry check is due. A late check reveals that the process was
@@ -215,7 +218,9 @@ class LeaseExpirer:
             if outage_s > EXPIRY_CHECK_INTERVAL_S:
                 self._lessor.defer_expiry(outage_s)
             # Expire leases even during an outage: on a starved machine every tick is late.
-            for expiry in self._lessor.collect_expired(_MAX_EXPIRY_CHECKS_PER_TICK):
+            for expiry in self._lessor.collect_expired(
+                _MAX_EXPIRY_CHECKS_PER_TICK, self._log_expiry
+            ):
                 self._proposer.propose(
                     RequestKind.LEASE_EXPIRE, expiry.encode(), expiry, MEMBER_CALLER, 0
                 )
@@ -224,6 +229,17 @@ class LeaseExpirer:
         self._blocked_since = min(self._next_tick_at, self._blocked_since) if is_blocked else inf
         is_behind = self._is_expiring and self._lessor.has_due_leases()
         self._schedule(_BACKLOG_CHECK_INTERVAL_S if is_behind else EXPIRY_CHECK_INTERVAL_S)
+
+    def _log_expiry(self, lease: Lease) -> None:
+        self._throttle.event(
+            "info",
+            "lease expiry",
+            f"lease {lease.id:016x} expired, because no renewal arrived within its TTL; "
+            "revoking it and deleting its keys",
+            lease_id=f"{lease.id:016x}",
+            ttl=f"{lease.ttl}s",
+            keys=len(lease.keys),
+        )
 
     def _is_raft_blocked(self) -> bool:
         """Returns whether Raft is stuck, so that lease renewals may be failing through no fault of

@@ -31,6 +31,10 @@ class RemediationLog:
         """Records an action and logs it as a warning. `kind` is its metric label; `text` is for
         people.
         """
+        self.record_without_logging(kind, text)
+        self._log.warn(text, **fields)
+
+    def record_without_logging(self, kind: str, text: str) -> None:
+        """Like `record`, for a lasting condition that the caller logs through a `LogThrottle`."""
         self.counts[kind] += 1
         self.recent.append(RemediationEvent(int(self._time()), text))
-        self._log.warn(text, **fields)

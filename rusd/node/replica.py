@@ -39,6 +39,7 @@ from rusd.node.environment import REAL_ENVIRONMENT, Environment
 from rusd.node.snapshot.staging import StagedSnapshot
 from rusd.node.wal_writer import WalJob, WalWriter
 from rusd.pb.rpc_pb2 import CORRUPT, NOSPACE
+from rusd.raft.events import RaftEvent
 from rusd.raft.message import (
     NO_MEMBER,
     Divergence,
@@ -52,7 +53,6 @@ from rusd.raft.message import (
 )
 from rusd.raft.raw_node import RawNode
 from rusd.runtime.histogram import Histogram, exponential_buckets
-from rusd.runtime.log import Logger
 from rusd.runtime.memory_plan import plan_memory
 from rusd.runtime.steps import LoopShare, Steps
 from rusd.runtime.tasks import run_steps
@@ -125,7 +125,6 @@ class Replica:
         self,
         raw: RawNode,
         wal: Wal,
-        log: Logger,
         tick: float,
         on_failure: Callable[[Exception], None],
         environment: Environment = REAL_ENVIRONMENT,
@@ -135,7 +134,6 @@ class Replica:
         `on_failure` is called once if the member must stop. The replica is idle until `start`.
         """
         self.raw = raw
-        self.log = log
         self.loop = asyncio.get_running_loop()
         self._now = environment.now
         self.on_applied_index: list[Callable[[], None]] = []
@@ -144,6 +142,8 @@ class Replica:
         """Called when a quorum has confirmed the index of a ReadIndex request."""
         self.on_load_request: list[Callable[[int, int], None]] = []
         """Called with a follower's ID and the index from which it needs entries from the WAL."""
+        self.on_raft_event: list[Callable[[RaftEvent], None]] = []
+        """Called with each decision that the Raft core reports, before `on_leader_change`."""
         self.on_leader_change: list[Callable[[], None]] = []
         """Called when this member's leader, term or role has changed."""
         self.on_ready_leader: list[Callable[[], None]] = []
@@ -482,6 +482,9 @@ class Replica:
         except Exception as error:
             self.fail(error)
             return
+        for event in raw.take_events():
+            for record in self.on_raft_event:
+                record(event)
         for member in raw.take_conflicting_peers():
             self._network.disconnect(member)
         for member, start in raw.take_load_requests():
@@ -759,13 +762,5 @@ class Replica:
         if raw.leader not in (NO_MEMBER, leader) or (raw.leader and raw.term != term):
             self.leader_since = self.loop.time()
         self.leader_changes += raw.leader not in (NO_MEMBER, leader)
-        if (raw.term, raw.leader) != (term, leader):
-            if raw.leader == NO_MEMBER:
-                event = f"lost leader {leader:x}" if leader else "has no leader"
-            elif leader in (NO_MEMBER, raw.leader):
-                event = f"elected leader {raw.leader:x}"
-            else:
-                event = f"changed leader from {leader:x} to {raw.leader:x}"
-            self.log.info(f"raft.node: {raw.id:x} {event} at term {raw.term}")
         for callback in self.on_leader_change:
             callback()

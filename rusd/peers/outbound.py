@@ -21,6 +21,7 @@ from rusd.peers.protocol import (
 )
 from rusd.peers.rpc_client import RpcClient
 from rusd.runtime.backoff import Backoff
+from rusd.runtime.log.throttle import LogThrottle
 from rusd.runtime.tasks import BackgroundTasks
 
 _MAX_LOGGED_ERRORS: Final = 20
@@ -67,6 +68,8 @@ class RemotePeer:
         self._reverse_dial_tasks = BackgroundTasks()
         self.calls = RpcClient(member, context.limits, self.control, self.bulk)
         self._status = _PeerStatus.NEW
+        self.status_log = LogThrottle(context.log, asyncio.get_running_loop().time)
+        """Logs the changes of `_status`, which a flapping link makes several times a second."""
         self._logged_errors: set[str] = set()
         """Connection errors that have been logged since the member was last connected."""
 
@@ -209,7 +212,9 @@ class RemotePeer:
                     peer_id=f"{self.member:x}",
                     peer_urls=self.urls,
                 )
-            self.context.log.info("peer became active", peer_id=f"{self.member:x}")
+            self.status_log.event(
+                "info", "status", "peer became active", peer_id=f"{self.member:x}"
+            )
             self.context.on_connected(self.member)
 
     def on_link_lost(self, link: "PeerLink", reason: str) -> None:
@@ -225,8 +230,12 @@ class RemotePeer:
             stats.disconnects += 1
             stats.disconnected_at = asyncio.get_running_loop().time()
         if self._change_status(_PeerStatus.UNREACHABLE):
-            self.context.log.warn(
-                "lost connection with remote peer", peer_id=f"{self.member:x}", error=reason
+            self.status_log.event(
+                "warn",
+                "status",
+                "lost connection with remote peer",
+                peer_id=f"{self.member:x}",
+                error=reason,
             )
 
     def on_dial_failed(self, error: OSError) -> None:

@@ -436,6 +436,8 @@ class PeerTransport:
                 connection.reset_timeouts(now)
             connection.check_liveness(now)
         self._check_dialable(now)
+        for peer in self._peers.values():
+            peer.status_log.flush()
         self._check_timer = self._loop.call_later(interval, self._check_connections)
 
     def _check_dialable(self, now: float) -> None:

@@ -9,6 +9,18 @@ from typing import Final
 
 from rusd.raft import confchange, quorum
 from rusd.raft.confchange import ConfChange
+from rusd.raft.events import (
+    AppendRejected,
+    CampaignEnded,
+    CampaignStarted,
+    LeaderLost,
+    LogEnd,
+    StepDownReason,
+    SteppedDown,
+    TransferRequested,
+    Verdict,
+    VoteDecided,
+)
 from rusd.raft.history import History, decode_epoch
 from rusd.raft.leader import Leader
 from rusd.raft.log import RaftLog
@@ -80,6 +92,8 @@ class RaftCore:
         self.durable_vote = (self.term, self.vote)
         """The term and vote in the last fsynced hard state."""
         self.log = RaftLog(initial_state)
+        self.events = self.log.events
+        """The decisions that `RawNode.take_events` has yet to return, including the log's."""
         self._set_conf_state(initial_state.snapshot.conf_state)
         self.leader_state: Leader | None = None
         """The leader's state while this member is the leader; otherwise None."""
@@ -172,11 +186,16 @@ class RaftCore:
             # A voter ignores the request until it has given up on the leader too.
             self._request_pre_votes()
         elif self.config.forgets_silent_leader and self.is_leader_silent:
+            self._report_leader_lost(has_exited=False)
             self._set_role(Role.FOLLOWER, NO_MEMBER)
 
     def _start_election(self) -> None:
         if self._abstention_ticks:
             return
+        if self.role is Role.FOLLOWER:
+            self._report_leader_lost(has_exited=False)
+        else:
+            self._report_campaign_end(is_won=False)
         if self.log.has_unapplied_conf_change():
             # The unapplied configuration may no longer include this member as a voter.
             self.become_follower(self.term, NO_MEMBER)
@@ -206,6 +225,7 @@ class RaftCore:
         """
         if self.leader_state is not None:
             self.send_timeout_now(successor, reason)
+            self.events.append(SteppedDown(self.term, StepDownReason.YIELDED, (successor,)))
             self.become_follower(self.term, NO_MEMBER)
             # Safety: otherwise it could win the next election, with the same problem.
             self._abstention_ticks = _ABSTENTION_ELECTION_TIMEOUTS * self.config.election_ticks
@@ -217,6 +237,7 @@ class RaftCore:
         If the leader is alive after all, its next heartbeat restores it.
         """
         if self.role is Role.FOLLOWER and self.leader != NO_MEMBER and self.config.pre_vote:
+            self._report_leader_lost(has_exited=True)
             self._set_role(Role.FOLLOWER, NO_MEMBER)
             self.shorten_election_timeout()
 
@@ -272,12 +293,17 @@ class RaftCore:
         """
         kind = message.kind
         if kind in _VOTE_REQUESTS and self._is_in_leader_lease(message):
+            self._report_vote(message, Verdict.HAS_LEADER, preferred=self.leader)
             return False
         if kind == MessageKind.PRE_VOTE:
             return True
         if kind == MessageKind.PRE_VOTE_REPLY and not message.reject:
             # The sender says how it would vote in the next term, but is not in that term yet.
             return True
+        if self.leader_state is not None:
+            is_transfer = message.sender == self.leader_state.transferee
+            reason = StepDownReason.TRANSFERRED if is_transfer else StepDownReason.NEWER_TERM
+            self.events.append(SteppedDown(self.term, reason, (message.sender,)))
         self.become_follower(message.term, message.sender if kind in _LEADER_KINDS else NO_MEMBER)
         return True
 
@@ -303,6 +329,8 @@ class RaftCore:
         The reply carries the current term, so that the sender can step down or campaign in a newer
         term.
         """
+        if message.kind in _VOTE_REQUESTS:
+            self._report_vote(message, Verdict.STALE_TERM, preferred=self.leader)
         reply = _STALE_TERM_REPLY_KINDS.get(message.kind)
         if reply is not None and message.term > 0:
             self.messages_after_sync.append(
@@ -330,6 +358,7 @@ class RaftCore:
     def become_pre_candidate(self) -> None:
         """Starts a pre-vote, which polls the voters without incrementing the term (thesis, 9.6)."""
         self._set_role(Role.PRE_CANDIDATE, NO_MEMBER)
+        self.events.append(CampaignStarted(self.term + 1, is_pre_vote=True, log_end=self._log_end))
         self._count_vote(self.id, granted=True)
         if self.role is Role.PRE_CANDIDATE:
             self._request_pre_votes()
@@ -347,6 +376,7 @@ class RaftCore:
         self.vote = self.id
         self._leaderless_terms += 1
         self._set_role(Role.CANDIDATE, NO_MEMBER)
+        self.events.append(CampaignStarted(self.term, is_pre_vote=False, log_end=self._log_end))
         self.messages_after_sync += self._vote_requests(MessageKind.VOTE, self.term, context)
         self._count_own_vote()
 
@@ -414,6 +444,8 @@ class RaftCore:
         # A granted vote counts, even if the member has rejected another request.
         self.votes[member] = granted or self.votes.get(member, False)
         outcome = quorum.vote_result(self.conf_state, self.votes)
+        if outcome is not VoteResult.PENDING:
+            self._report_campaign_end(is_won=outcome is VoteResult.WON)
         if outcome is VoteResult.LOST:
             self.become_follower(self.term, NO_MEMBER)
         elif outcome is VoteResult.WON and self.role is Role.PRE_CANDIDATE:
@@ -453,6 +485,7 @@ class RaftCore:
         yet.
         """
         granted = self.may_vote_for(message)
+        self._report_vote_decision(message, granted)
         if granted:
             self._leaderless_terms += self.vote == NO_MEMBER
             self.vote = message.sender
@@ -509,6 +542,7 @@ class RaftCore:
 
     def _on_pre_vote(self, message: Message) -> None:
         granted = self.may_pre_vote_for(message)
+        self._report_vote_decision(message, granted)
         # A grant carries the requested term. A rejection carries this member's own term, which the
         # sender may not know.
         term = message.term if granted else self.term
@@ -523,11 +557,12 @@ class RaftCore:
 
     # Rules for followers.
 
-    def _on_second_leader(self, _: Message) -> None:
+    def _on_second_leader(self, message: Message) -> None:
         """Steps down on seeing a second leader in the same term, so that a later term decides.
 
         This can happen only if a member lost its disk and voted twice.
         """
+        self.events.append(SteppedDown(self.term, StepDownReason.SECOND_LEADER, (message.sender,)))
         self.become_follower(self.term, NO_MEMBER)
 
     def _follow_sender(self, message: Message) -> None:
@@ -627,6 +662,8 @@ class RaftCore:
         )
 
     def _reject_append(self, message: Message, may_match: int) -> None:
+        previous = LogEnd(message.log_term, message.index)
+        self.events.append(AppendRejected(message.sender, previous, own_log_end=self._log_end))
         hint, hint_term = self.log.conflict_hint(may_match, message.log_term)
         self.messages_after_sync.append(
             Message(
@@ -714,6 +751,11 @@ class RaftCore:
         """
         if self.role is Role.FOLLOWER and self.leader in (NO_MEMBER, message.sender):
             self.last_timeout_now = message
+            self.events.append(
+                TransferRequested(
+                    self.term, leader=message.sender, transferee=self.id, reason=message.context
+                )
+            )
             self.campaign(TRANSFER_CONTEXT)
 
     def _on_read_index_reply(self, message: Message) -> None:
@@ -815,6 +857,62 @@ class RaftCore:
         self.conf_state = conf_state
         self.members = confchange.members(conf_state)
         self.is_voter = self.id in conf_state.voters
+
+    # Events, which explain the decisions above and never influence them.
+
+    @property
+    def _log_end(self) -> LogEnd:
+        return LogEnd(self.log.last_term, self.log.last_index)
+
+    def _report_leader_lost(self, *, has_exited: bool) -> None:
+        if self.leader != NO_MEMBER:
+            self.events.append(
+                LeaderLost(
+                    self.term, self.leader, silent_ticks=self.elapsed_ticks, has_exited=has_exited
+                )
+            )
+
+    def _report_campaign_end(self, *, is_won: bool) -> None:
+        is_pre_vote = self.role is Role.PRE_CANDIDATE
+        voters = self.conf_state.voters
+        votes = self.votes
+        self.events.append(
+            CampaignEnded(
+                term=self.term + 1 if is_pre_vote else self.term,
+                is_pre_vote=is_pre_vote,
+                is_won=is_won,
+                granted=tuple([voter for voter in voters if votes.get(voter)]),
+                rejected=tuple([voter for voter in voters if voter in votes and not votes[voter]]),
+                silent=tuple([voter for voter in voters if voter not in votes]),
+            )
+        )
+
+    def _report_vote_decision(self, request: Message, granted: bool) -> None:
+        """Reports the result of `may_vote_for` or `may_pre_vote_for`, with its reason."""
+        if granted:
+            self._report_vote(request, Verdict.GRANTED)
+        elif request.kind == MessageKind.PRE_VOTE and request.term <= self.term:
+            self._report_vote(request, Verdict.STALE_TERM, preferred=self.leader)
+        elif request.kind == MessageKind.VOTE and self.vote not in (NO_MEMBER, request.sender):
+            self._report_vote(request, Verdict.ALREADY_VOTED, preferred=self.vote)
+        elif request.kind == MessageKind.VOTE and self.leader != NO_MEMBER:
+            self._report_vote(request, Verdict.HAS_LEADER, preferred=self.leader)
+        else:
+            self._report_vote(request, Verdict.LOG_BEHIND)
+
+    def _report_vote(self, request: Message, verdict: Verdict, preferred: int = NO_MEMBER) -> None:
+        self.events.append(
+            VoteDecided(
+                term=request.term,
+                is_pre_vote=request.kind == MessageKind.PRE_VOTE,
+                candidate=request.sender,
+                verdict=verdict,
+                candidate_log_end=LogEnd(request.log_term, request.index),
+                own_log_end=self._log_end,
+                own_term=self.term,
+                preferred=preferred,
+            )
+        )
 
     # Output for the node.
 

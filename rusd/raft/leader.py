@@ -7,6 +7,13 @@ from typing import TYPE_CHECKING, Final
 
 from rusd.raft import quorum
 from rusd.raft.confchange import ConfChange, ConfChangeError, apply_change
+from rusd.raft.events import (
+    SnapshotNeeded,
+    StepDownReason,
+    SteppedDown,
+    TransferRequested,
+    TransferTimedOut,
+)
 from rusd.raft.history import Epoch
 from rusd.raft.message import (
     COMMIT_ONLY,
@@ -114,12 +121,35 @@ class Leader:
         if core.elapsed_ticks >= core.config.election_ticks:
             core.elapsed_ticks = 0
             if core.config.check_quorum and core.is_voter and not self._has_active_quorum():
+                self._report_lost_quorum()
                 core.become_follower(core.term, NO_MEMBER)
                 return
+            if self.transferee != NO_MEMBER:
+                self._report_transfer_timeout()
             self._end_transfer()
         self._heartbeat_elapsed += 1
         if self._heartbeat_elapsed >= core.config.heartbeat_ticks:
             self._heartbeat_due = True
+
+    def _report_lost_quorum(self) -> None:
+        core = self.core
+        silent = [
+            member
+            for member, progress in self._peers
+            if member in core.conf_state.voters
+            and self._ticks - progress.last_response_tick >= core.config.election_ticks
+        ]
+        core.events.append(SteppedDown(self.term, StepDownReason.NO_QUORUM, tuple(silent)))
+
+    def _report_transfer_timeout(self) -> None:
+        self.core.events.append(
+            TransferTimedOut(
+                self.term,
+                self.transferee,
+                match_index=self.progress[self.transferee].match,
+                last_index=self.log.last_index,
+            )
+        )
 
     @property
     def ticks_since_quorum(self) -> int:
@@ -429,6 +459,14 @@ class Leader:
             return
         core = self.core
         log = self.log
+        core.events.append(
+            SnapshotNeeded(
+                follower=member,
+                next_index=progress.next,
+                first_retained_index=log.released + 1,
+                last_index=log.last_index,
+            )
+        )
         snapshot = Snapshot(log.applied, log.term(log.applied), core.conf_state)
         epoch = log.history.epoch_at(log.applied)
         core.messages.append(
@@ -613,6 +651,9 @@ class Leader:
             return
         self.transferee = to
         self._transfer_reason = reason
+        self.core.events.append(
+            TransferRequested(self.term, leader=self.core.id, transferee=to, reason=reason)
+        )
         self.core.elapsed_ticks = 0
         self._appends_due = True
         self._maybe_send_timeout_now(progress)
@@ -659,4 +700,5 @@ class Leader:
         self.prepare_messages()
         successor = max(core.conf_state.voters, key=lambda voter: self.progress[voter].match)
         core.send_timeout_now(successor, b"is no longer a voter")
+        core.events.append(SteppedDown(self.term, StepDownReason.NOT_A_VOTER, (successor,)))
         core.become_follower(core.term, NO_MEMBER)

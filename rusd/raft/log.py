@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from rusd.raft.events import LogConflict, RaftEvent
 from rusd.raft.history import History, decode_epoch
 from rusd.raft.message import MAX_MESSAGE_ENTRIES, Entry, EntryKind, InitialState, Snapshot
 
@@ -53,6 +54,7 @@ class RaftLog:
         "compacted",
         "compacted_term",
         "durable_commit",
+        "events",
         "history",
         "last_index",
         "persisted",
@@ -65,6 +67,8 @@ class RaftLog:
         """Raises LogError if the entries, snapshot and hard state from disk are inconsistent."""
         snapshot = initial_state.snapshot
         entries = list(initial_state.entries)
+        self.events: list[RaftEvent] = []
+        """The decisions for the node to log. `RaftCore` adds its own to the same list."""
         self.compacted = snapshot.index
         """The index of the last entry that was discarded from memory. It never decreases."""
         self.compacted_term = snapshot.term
@@ -273,6 +277,13 @@ class RaftLog:
         if first <= self.commit:
             return False
         if first <= self.last_index:
+            conflict = LogConflict(
+                first_index=first,
+                last_index=self.last_index,
+                own_term=self.term(first),
+                leader_term=entries[known].term,
+            )
+            self.events.append(conflict)
             self._truncate(first - 1)
         self.append(entries[known:])
         return True

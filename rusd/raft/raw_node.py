@@ -6,6 +6,7 @@ from typing import TypeVar
 
 from rusd.raft.confchange import ConfChange
 from rusd.raft.core import RaftCore
+from rusd.raft.events import RaftEvent
 from rusd.raft.history import Position, Relation
 from rusd.raft.invariants import check_invariants
 from rusd.raft.message import (
@@ -242,6 +243,10 @@ class RawNode:
     def take_conflicting_peers(self) -> tuple[int, ...]:
         """Returns the members whose messages contradicted the committed log since the last call."""
         return _drain(self._core.conflicting_peers)
+
+    def take_events(self) -> tuple[RaftEvent, ...]:
+        """Returns the decisions since the last call, oldest first, for the node to log."""
+        return _drain(self._core.events)
 
     def compact(self, index: int) -> None:
         """Discards the durable entries up to `index` from memory. They count as retained in the WAL

@@ -161,3 +161,17 @@ def allocate(fd: int, size: int) -> None:
     while current_size < size:
         zeros = bytes(min(_ZERO_FILL_CHUNK_BYTES, size - current_size))
         current_size += os.pwrite(fd, zeros, current_size)
+
+
+def run_queue_time() -> float | None:
+    """Returns the seconds for which the calling thread has been runnable but waited for a CPU.
+
+    Returns None if that is unknown: on macOS, on a kernel without scheduler statistics, or while
+    the process has no file descriptor to spare.
+    """
+    try:
+        with open("/proc/thread-self/schedstat", "rb", buffering=0) as file:
+            _running_ns, waiting_ns, time_slices = file.read().split()
+    except OSError:
+        return None
+    return int(waiting_ns) / 1e9 if int(time_slices) else None

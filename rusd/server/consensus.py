@@ -23,9 +23,11 @@ from rusd.node.leadership.policy import LeadershipPolicy
 from rusd.node.lease_expiry import LeaseExpirer
 from rusd.node.lease_renewal import LeaseRenewer
 from rusd.node.linearizable_read import ReadIndexBatcher
+from rusd.node.outage_monitor import OutageMonitor
 from rusd.node.pending import PendingProposals
 from rusd.node.primary import LocalLeases, PrimaryAvailability
 from rusd.node.proposer import ProposalLimits, Proposer
+from rusd.node.raft_event_log import RaftEventLog
 from rusd.node.raft_transport import RaftTransport
 from rusd.node.read_barrier import ReadBarrier
 from rusd.node.remediation_log import RemediationLog
@@ -41,6 +43,7 @@ from rusd.raft.history import EPOCH_ID_BYTES
 from rusd.raft.message import InitialState, Message, RaftConfig
 from rusd.raft.raw_node import RawNode
 from rusd.runtime.log import Logger
+from rusd.runtime.log.throttle import LogThrottle
 from rusd.runtime.memory_plan import plan_memory
 from rusd.server.storage import Storage
 from rusd.storage import quarantine
@@ -82,7 +85,9 @@ class Consensus:
         self._config = config
         self._storage = storage
         self._environment = environment
-        self._log = log
+        self._log = log.with_member_names(storage.membership.name_of)
+        self.throttle = LogThrottle(self._log, environment.now)
+        """For the member's repeated events and lasting conditions. `outage_monitor` flushes it."""
         self._loop = asyncio.get_running_loop()
         self.on_rejected_as_removed: list[Callable[[int], None]] = []
         """Called with the ID of a peer that has rejected a connection because this member was
@@ -98,6 +103,7 @@ class Consensus:
         self._create_write_path(storage, limits, status_of)
         self._create_read_path(storage, timeout_s)
         self._create_leadership(config, storage, timeout_s)
+        self._create_outage_monitor(config, storage)
         self._create_membership_changer(config, storage, timeout_s)
         self._create_lease_handlers(config, storage, timeout_s)
         self._connect_components(config, storage)
@@ -122,9 +128,7 @@ class Consensus:
         persisted = replace(persisted, divergence=quarantine.read_divergence(Path(config.data_dir)))
         self.raw_node = RawNode(raft_config, persisted)
         tick = config.heartbeat_interval if self._environment.has_tick_timer else 0
-        self.replica = Replica(
-            self.raw_node, storage.wal, self._log, tick, on_failure, self._environment
-        )
+        self.replica = Replica(self.raw_node, storage.wal, tick, on_failure, self._environment)
 
     def _create_peer_transport(self, config: Config, storage: Storage) -> None:
         # The annotation makes mypy check that `RawNode` is a `CommittedHistory`. The arguments of
@@ -246,6 +250,25 @@ class Consensus:
             self._log,
         )
 
+    def _create_outage_monitor(self, config: Config, storage: Storage) -> None:
+        raft_event_log = RaftEventLog(
+            self.replica,
+            storage.membership,
+            config.heartbeat_interval,
+            self._environment.now,
+            self._log,
+        )
+        self.outage_monitor = OutageMonitor(
+            replica=self.replica,
+            membership=storage.membership,
+            peers=self.peers,
+            links=self.links,
+            election_timeout_s=config.election_timeout,
+            environment=self._environment,
+            throttle=self.throttle,
+            other_throttles=[raft_event_log.throttle],
+        )
+
     def _create_membership_changer(
         self, config: Config, storage: Storage, timeout_s: float
     ) -> None:
@@ -271,6 +294,7 @@ class Consensus:
             storage.role,
             config.election_timeout,
             self._environment.now,
+            self.throttle,
         )
         self.lease_renewer = LeaseRenewer(
             self.replica,

@@ -227,7 +227,7 @@ class BackgroundJobs:
             storage.wal.fsync_seconds,
             config.election_timeout,
             self.remediation_log,
-            self._log,
+            consensus.throttle,
         )
         DiskFullHandler(consensus.proposer, consensus.replica, consensus.leadership, self._log)
 
@@ -331,6 +331,7 @@ class BackgroundJobs:
     ) -> list[BackgroundJob]:
         return [
             consensus.leadership,
+            consensus.outage_monitor,
             self.disk_stall_monitor,
             self.scrubber,
             # With --unsafe-no-fsync, RocksDB is not flushed periodically. A flush is durable and

@@ -126,6 +126,8 @@ class Services:
             memory=dispatcher.memory,
             slow_request_s=self._config.warning_unary_request_duration,
             log=self._log,
+            throttle=consensus.throttle,
+            has_leader=lambda: bool(consensus.replica.leader),
         )
         self.kv = KVService(
             self.pipeline,
@@ -148,6 +150,7 @@ class Services:
             self._config.watch_progress_notify_interval,
             self.authenticator,
             self._memory_pool,
+            consensus.throttle,
         )
         self.watch.enforce_memory_limit()
         consensus.entry_applier.after_entry.subscribe(

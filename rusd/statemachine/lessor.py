@@ -382,10 +382,13 @@ class Lessor:
         """Returns the seconds until a lease expires; negative if it has expired."""
         return lease.expires_at - self._now()
 
-    def collect_expired(self, limit: int) -> list[LeaseExpireRequest]:
+    def collect_expired(
+        self, limit: int, on_expired: Callable[[Lease], None] = lambda _: None
+    ) -> list[LeaseExpireRequest]:
         """Checks up to `limit` due leases, and returns an expiry request for each that has expired.
 
-        A lease that is not revoked is returned again after `_EXPIRY_RETRY_S`.
+        A lease that is not revoked is returned again after `_EXPIRY_RETRY_S`. `on_expired` is
+        called only the first time.
         """
         now = self._now()
         queue = self._expiry_heap
@@ -400,6 +403,8 @@ class Lessor:
             if deadline > now:
                 self._schedule_expiry_check(live, deadline)
             else:
+                if not live.is_expired:
+                    on_expired(live)
                 live.is_expired = True
                 self._schedule_expiry_check(live, now + _EXPIRY_RETRY_S)
                 found.append(LeaseExpireRequest(lease, live.grant_index))

@@ -223,6 +223,11 @@ class Membership:
         """Whether the local member has been removed from the cluster."""
         return self.local_id in self.removed
 
+    def name_of(self, member: int) -> str:
+        """Returns a member's name for the log, or its ID in hexadecimal if no name is known."""
+        found = self.members.get(member)
+        return found.name if found is not None and found.name else f"{member:x}"
+
     @property
     def is_single_member(self) -> bool:
         """Whether the cluster has exactly one member."""

@@ -143,6 +143,7 @@ def environment_of(
         watch_clock=lambda: machine.clock() + next(watch_cost_s),
         time=wall_clock,
         thread_time=lambda: 0.0,
+        run_queue_time=lambda: None,
         count_sleeps=None,
         sleep=machine.sleep,
         random=machine.world.rng,

@@ -80,6 +80,16 @@ class LinkMonitor:
         }
 
     @property
+    def members(self) -> list[int]:
+        """The IDs of the members whose links are probed."""
+        return list(self._links)
+
+    def fastest_round_trip_s(self, member: int) -> float:
+        """Returns the shortest recent round-trip time to `member`, or 0 if it is not probed."""
+        link = self._links.get(member)
+        return 0.0 if link is None else min(link.round_trips_s)
+
+    @property
     def local_delay_s(self) -> float:
         """How much of a round-trip time a busy or starved event loop here can explain."""
         return _LOOP_ITERATIONS_PER_PROBE * max(self._tick_delays_s)

@@ -43,6 +43,7 @@ from rusd.peers.transport import PeerTransport
 from rusd.raft.progress import ProgressState
 from rusd.runtime.backoff import Backoff
 from rusd.runtime.log import Logger
+from rusd.runtime.log.throttle import format_seconds
 from rusd.runtime.tasks import BackgroundTasks, PeriodicTask
 
 _SHUTDOWN_TRANSFER_TIMEOUT_S: Final = 1.0
@@ -443,10 +444,16 @@ class LeadershipPolicy:
         self._remediation_log.record(kind, _describe(reason), to=f"{target:x}")
         explanation = _RULES[reason].explanation
         if reason is TransferReason.PRIORITY:
-            with suppress(TimeoutError):
+            try:
                 async with asyncio.timeout(self._links.stall_timeout_s):
                     for callback in self.on_priority_transfer:
                         await callback()
+            except TimeoutError:
+                self._log.warn(
+                    "the lease checkpoint did not commit in time; transferring leadership without "
+                    "it, so leases may expire up to one TTL late",
+                    waited=format_seconds(self._links.stall_timeout_s),
+                )
         if reason is not TransferReason.NO_PROGRESS:
             with suppress(LeaderTransferError, TimeoutError):
                 async with asyncio.timeout(self._links.stall_timeout_s):

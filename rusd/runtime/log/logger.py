@@ -8,15 +8,17 @@
 blocks or fails the member.
 """
 
+import copy
 import dis
 import json
 import os
 import sys
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cache
 from types import CodeType
+from typing import Self
 
 from rusd.runtime.log.sinks import RotationConfig, open_sink
 
@@ -34,6 +36,8 @@ _FATAL = 5
 _SILENT = 6
 # Every line begins with these fields. A caller's field of the same name is prefixed with `_`.
 _RESERVED_FIELDS = frozenset(("level", "ts", "caller", "msg"))
+_MEMBER_ID_FIELDS = ("peer_id", "peer-id", "remote_peer_id", "remote-peer-id", "leader_id")
+"""The fields that hold a member's ID in hexadecimal."""
 
 
 class Logger:
@@ -54,6 +58,15 @@ class Logger:
         self._format_line = {"json": _json_line, "console": _console_line}[line_format]
         self._lock = threading.Lock()
         self._outputs = [open_sink(name, rotation) for name in outputs]
+        self._member_name: Callable[[int], str] | None = None
+
+    def with_member_names(self, member_name: Callable[[int], str]) -> Self:
+        """Returns a logger with the same outputs, which adds a field such as `peer-name` for each
+        field such as `peer-id`. `member_name` maps a member's ID to its name.
+        """
+        named = copy.copy(self)
+        named._member_name = member_name
+        return named
 
     def enabled(self, level: str) -> bool:
         """Returns whether an event of `level` would be written. Check it before computing costly
@@ -92,9 +105,13 @@ class Logger:
         with self._lock:
             for output in self._outputs:
                 output.close()
-            self._outputs = []
+            self._outputs.clear()
 
     def _write(self, level: str, msg: str, fields: dict[str, object]) -> None:
+        if self._member_name is not None:
+            for name in _MEMBER_ID_FIELDS:
+                if isinstance(member := fields.get(name), str):
+                    fields[name.removesuffix("id") + "name"] = self._member_name(int(member, 16))
         frame = sys._getframe(2)
         # Compiled functions have no frames, so `frame` may belong to an interpreted function
         # further up the stack. Report it as the caller only if its current line uses this log

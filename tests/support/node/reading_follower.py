@@ -19,7 +19,6 @@ from rusd.raft.message import (
     Snapshot,
 )
 from rusd.raft.raw_node import RawNode
-from rusd.runtime.log import Logger
 from rusd.statemachine.entry import EntryRequest, RequestKind, encode
 from rusd.storage.wal import Wal
 from tests.support.limits import SMALL_WAL
@@ -39,7 +38,7 @@ class ReadingFollower:
         )
         snapshot = Snapshot(1, 1, ConfState((1, 2, 3), (4,)))
         raw = RawNode(RaftConfig(1, bytes), InitialState(snapshot, HardState(1, 0, 1), entries))
-        self.replica = Replica(raw, wal, Logger(outputs=()), 0, self._fail)
+        self.replica = Replica(raw, wal, 0, self._fail)
         self.replica.start(self, self, self)
         self.batcher = ReadIndexBatcher(self.replica, READ_TIMEOUT_S)
         self.is_stalled = False

@@ -14,6 +14,8 @@ from rusd.node.lease_expiry import LeaseExpirer
 from rusd.pb.rpc_pb2 import LeaseCheckpointRequest
 from rusd.raft.message import ConfState
 from rusd.raft.progress import Inflights, Progress, ProgressState
+from rusd.runtime.log import NULL_LOGGER
+from rusd.runtime.log.throttle import LogThrottle
 from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.lessor import LeaseExpireRequest, Lessor
 from rusd.wire.service import Responder
@@ -139,7 +141,14 @@ class ScriptedLeases:
         replica: Any = self.replica
         membership: Any = SimpleNamespace(is_single_member=voters == 1)
         self.expirer = LeaseExpirer(
-            proposer, replica, membership, self.lessor, self.role, 1, self.replica.loop.time
+            proposer,
+            replica,
+            membership,
+            self.lessor,
+            self.role,
+            1,
+            self.replica.loop.time,
+            LogThrottle(NULL_LOGGER, self.replica.loop.time),
         )
 
     def propose(self, kind: int, message: bytes, _: object, caller: Responder, _tag: int) -> bool:

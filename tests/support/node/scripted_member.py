@@ -175,9 +175,7 @@ class ScriptedMember:
         config = RaftConfig(1, lambda: bytes(16), random_ticks=self._random_ticks)
         self.raw = RawNode(config, InitialState(Snapshot(1, 1, conf_state), HardState(1, 0, 1)))
         self.failures: list[Exception] = []
-        self.replica = Replica(
-            self.raw, self.wal, log, tick_s, self.failures.append, self.environment
-        )
+        self.replica = Replica(self.raw, self.wal, tick_s, self.failures.append, self.environment)
 
         self.sent: list[Message] = []
         self.sent_snapshots: list[Message] = []

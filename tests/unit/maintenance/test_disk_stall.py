@@ -22,10 +22,12 @@ def test_stall_is_reported_once_from_the_election_timeout_until_it_is_over(
         for seconds, expected in (0.9, []), (0.4, stalled), (1.5, stalled), (0.5, []):
             bed.sleep(seconds)
             assert bed.findings(DoctorCheck.FSYNC) == expected
-        assert bed.logged("writes are") == [
-            f"{target} writes are stalled; the other members continue without this disk",
-            "writes are no longer stalled",
-        ]
+        began, ended = bed.logged("writes are")
+        assert began.startswith(
+            f"{target} writes are stalled; the other members continue without this disk "
+            "is_leader=True lasted=1."
+        )
+        assert ended.startswith("writes are no longer stalled lasted=3.")
 
 
 def test_fsync_check_reports_over_one_percent_of_slow_fsyncs_for_five_minutes() -> None:

@@ -8,6 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from rusd.mvcc.store.backend import WRITE_STALL_POLL_INTERVAL_S
+from rusd.node.raft_event_log import RaftEventLog
 from rusd.pb.rpc_pb2 import CORRUPT, NOSPACE
 from rusd.raft.confchange import ConfChange, ConfChangeKind
 from rusd.raft.message import (
@@ -127,6 +128,7 @@ async def test_leader_changes_are_reported_counted_and_logged(tmp_path: Path) ->
     log = Logger(outputs=[str(tmp_path / "log")])
     with closing(log), ScriptedMember(tmp_path, log=log) as member:
         replica = member.replica
+        RaftEventLog(replica, Mock(name_of=str), 0.1, lambda: member.timers.now, log)
         seen: list[tuple[int, int, float]] = []
         replica.on_leader_change.append(
             lambda: seen.append((replica.leader, replica.leader_changes, replica.leader_since))
@@ -154,8 +156,8 @@ async def test_leader_changes_are_reported_counted_and_logged(tmp_path: Path) ->
             (0, 2, START + 4),
             (2, 3, START + 5),
         ]
-    assert [event["msg"] for event in read_log_events(tmp_path / "log")] == [
-        "raft.node: 1 has no leader at term 1",
+    messages = [str(event["msg"]) for event in read_log_events(tmp_path / "log")]
+    assert [message for message in messages if message.startswith("raft.node")] == [
         "raft.node: 1 elected leader 2 at term 2",
         "raft.node: 1 elected leader 2 at term 3",
         "raft.node: 1 changed leader from 2 to 3 at term 4",

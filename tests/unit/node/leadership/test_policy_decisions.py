@@ -6,6 +6,7 @@ from functools import partial
 from math import inf
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -52,7 +53,7 @@ class Voter:
         replica: Any = self.replica
         peers: Any = self.peers
         membership: Any = SimpleNamespace(members={x: Member(ID=x) for x in self.reports})
-        log = Logger(outputs=())
+        log = self.log = Mock(Logger)
         self.remediations = RemediationLog(log, now)
         links = LinkMonitor(replica, peers, 1.0)
         transfer = LeaderTransfer(replica, membership, 60.0)
@@ -295,6 +296,7 @@ async def test_voter_with_higher_priority_takes_over_if_its_links_pass_a_trial(
     assert await leader.handovers(14) == handovers
     assert leader.trials == [(2, MIN_TRIAL_BYTES), (3, MIN_TRIAL_BYTES)]
     assert handovers_at_flush == [0] * len(handovers)
+    assert "lease checkpoint" not in str(leader.log.warn.call_args_list)
 
 
 @in_virtual_time
@@ -303,6 +305,7 @@ async def test_priority_transfer_does_not_wait_for_its_last_entries_forever() ->
     leader.reports[3] = {"priority": 1}
     leader.policy.on_priority_transfer.append(lambda: asyncio.sleep(1000))
     assert [each[1:3] for each in await leader.handovers(20)][:1] == [("transfer", 3)]
+    assert "lease checkpoint did not commit" in str(leader.log.warn.call_args_list)
 
 
 @in_virtual_time

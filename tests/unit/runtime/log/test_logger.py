@@ -137,6 +137,19 @@ def test_every_event_is_one_valid_json_line(
     assert event["msg"] == msg.encode("utf-8", "backslashreplace").decode()
 
 
+def test_member_names_are_added_beside_their_ids_until_the_log_is_closed(path: Path) -> None:
+    log = Logger(outputs=[str(path)])
+    named = log.with_member_names({0xAB: "m1"}.__getitem__)
+    named.info("named", peer_id="ab", lease_id="ab")
+    log.info("plain", peer_id="ab")
+    log.close()
+    named.info("too late")
+    first, second = read_log_events(path)
+    assert [name for name in first if name.endswith("-name")] == ["peer-name"]
+    assert first["peer-name"] == "m1"
+    assert "peer-name" not in second
+
+
 def test_logger_accepts_surrogates(path: Path) -> None:
     Logger(outputs=[str(path)]).info("file", path=os.fsdecode(b"\xff"))
     assert path.read_bytes().count(b"\n") == 1
