@@ -72,6 +72,7 @@ def test_killed_paused_and_wiped_members_lose_no_writes(
         faults.wipe_member()
         run.stop_and_verify()
     assert any("installed a snapshot" in member.log for member in cluster.members)
+    assert "needs a snapshot: it lacks the entries from index" in cluster.log
     for member in cluster.members:
         assert _read_error(member, "client") == "etcdserver: user name is empty"
         assert _read_error(member, "peer") == "etcdserver: permission denied"
