@@ -240,11 +240,16 @@ class OutageMonitor:
                 or self._links.is_stalled(voter)
             )
         ]
+        reachable = len(voters) - len(missing)
+        quorum = len(voters) // 2 + 1
         text = (
-            f"{len(voters) - len(missing)} of {len(voters)} voters are reachable"
+            f"{reachable} of {len(voters)} voters are reachable"
             f"{' (counting this member)' if raw.id in voters else ''}, "
-            f"and a quorum needs {len(voters) // 2 + 1}"
         )
+        if reachable < quorum:
+            text += f"and a quorum needs {quorum}"
+        else:
+            text += "which is a quorum, but no election has succeeded yet"
         names = ", ".join(sorted(map(self._name, missing)))
         return f"{text}; unreachable: {names}" if missing else text
 

@@ -153,7 +153,7 @@ class RaftEventLog:
             case Verdict.ALREADY_VOTED:
                 reason = f"this member has voted for {self._name(event.preferred)}"
             case Verdict.HAS_LEADER if event.preferred == self._raw.id:
-                reason = "this member is the leader, but the candidate has missed its heartbeats"
+                reason = "this member is the leader, but its heartbeats did not reach the candidate"
             case Verdict.HAS_LEADER:
                 reason = (
                     f"this member has heard from the leader {self._name(event.preferred)} "

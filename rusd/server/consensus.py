@@ -266,7 +266,11 @@ class Consensus:
             election_timeout_s=config.election_timeout,
             environment=self._environment,
             throttle=self.throttle,
-            other_throttles=[raft_event_log.throttle],
+            other_throttles=[
+                raft_event_log.throttle,
+                self.snapshot_sender.throttle,
+                self.snapshot_receiver.throttle,
+            ],
         )
 
     def _create_membership_changer(

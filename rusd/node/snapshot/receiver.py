@@ -20,6 +20,7 @@ from rusd.node.snapshot.stats import SnapshotTransferStats
 from rusd.peers.errors import PeerProtocolError
 from rusd.raft.message import Message, MessageKind, Snapshot
 from rusd.runtime.log import Logger
+from rusd.runtime.log.throttle import LogThrottle
 from rusd.runtime.tasks import BackgroundTasks
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.membership import Membership
@@ -59,6 +60,8 @@ class SnapshotReceiver:
         self._applier = applier
         self._engine = engine
         self._log = log
+        self.throttle = LogThrottle(log, environment.now)
+        """Summarizes failures, because the leader tries again after every heartbeat."""
         self._keyspace = keyspace
         self._membership = membership
         self.is_wanted = is_wanted
@@ -111,7 +114,9 @@ class SnapshotReceiver:
             stats.succeeded += 1
             stats.durations.observe(self._loop.time() - started_at)
         except (*CONNECTION_ERRORS, protocol.SnapshotError) as error:
-            self._log.warn(
+            self.throttle.event(
+                "warn",
+                (member, type(error)),
                 "failed to receive a snapshot",
                 **{"remote-peer-id": f"{member:x}", "error": str(error)},
             )

@@ -28,6 +28,7 @@ from rusd.raft.history import History
 from rusd.raft.message import Message, Snapshot
 from rusd.runtime.backoff import Backoff
 from rusd.runtime.log import Logger
+from rusd.runtime.log.throttle import LogThrottle
 from rusd.runtime.tasks import BackgroundTasks
 from rusd.statemachine.epochs import load_epochs
 from rusd.statemachine.membership import Membership
@@ -87,6 +88,8 @@ class SnapshotSender:
         self._keyspace = keyspace
         self._engine = engine
         self._log = log
+        self.throttle = LogThrottle(log, environment.now)
+        """Summarizes attempts, because the core repeats a failed one after every heartbeat."""
         self._open_stream = open_stream
         self.is_wanted = is_wanted
         self._report_result = report_result
@@ -153,7 +156,9 @@ class SnapshotSender:
             async with self._send_semaphore:
                 done = await self._send_checkpoint(message)
         except (*CONNECTION_ERRORS, protocol.SnapshotError) as error:
-            self._log.warn(
+            self.throttle.event(
+                "warn",
+                (message.to, type(error)),
                 "failed to send a snapshot",
                 **{"remote-peer-id": f"{message.to:x}", "error": str(error)},
             )
@@ -193,7 +198,7 @@ class SnapshotSender:
             "snapshot-index": checkpoint.snapshot.index,
             "bytes": manifest.size,
         }
-        self._log.info("sending a snapshot", **fields)
+        self.throttle.event("info", message.to, "sending a snapshot", **fields)
         try:
             done = await self._send_with_retries(manifest, checkpoint)
         finally:
@@ -261,7 +266,9 @@ class SnapshotSender:
                     writer.close()
             except CONNECTION_ERRORS as error:
                 reason = str(error)
-                self._log.warn(
+                self.throttle.event(
+                    "warn",
+                    (manifest.message.to, "interrupted"),
                     "snapshot transfer was interrupted",
                     **{"remote-peer-id": f"{manifest.message.to:x}", "error": reason},
                 )

@@ -96,7 +96,10 @@ class StagingDir:
         needed = sum(file.size for file in files if file not in self._complete_files)
         free, _ = self._disk_space(self.directory)
         if needed + _MIN_FREE_BYTES > free:
-            raise SnapshotError(f"not enough disk space: {needed} bytes needed, {free} free")
+            raise SnapshotError(
+                f"not enough disk space: the snapshot needs {needed} bytes, another "
+                f"{_MIN_FREE_BYTES} must stay free, and only {free} are free"
+            )
         return [
             (number, self._complete_files[file])
             for number, file in enumerate(files)

@@ -15,7 +15,7 @@ from rusd.node.snapshot.sender import SnapshotSender
 from rusd.node.snapshot.staging import StagedSnapshot
 from rusd.pb.rpc_pb2 import LeaseGrantRequest, Member, PutRequest
 from rusd.raft.message import Entry, Message, MessageKind, Snapshot
-from rusd.runtime.log import Logger
+from rusd.runtime.log import NULL_LOGGER, Logger
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.entry import EntryRequest, RequestKind, encode
 from rusd.statemachine.lessor import Lessor
@@ -99,10 +99,10 @@ async def snapshot_peer(
     local: int,
     other: "SnapshotPeer | None" = None,
     limits: SnapshotLimits = FAST_RETRY_LIMITS,
+    log: Logger = NULL_LOGGER,
 ) -> AsyncIterator[SnapshotPeer]:
     """Yields a member that listens for snapshots, and sends its own to `other`."""
     clock = ManualClock()
-    log = Logger(outputs=())
     engine = Engine(directory)
     wal = Wal(directory / "wal", limits=SMALL_WAL)
     here = next(member for member in MEMBERS if local == member.ID)
@@ -165,10 +165,10 @@ async def snapshot_peer(
 
 @asynccontextmanager
 async def snapshot_pair(
-    directory: Path, limits: SnapshotLimits = FAST_RETRY_LIMITS
+    directory: Path, limits: SnapshotLimits = FAST_RETRY_LIMITS, log: Logger = NULL_LOGGER
 ) -> AsyncIterator[tuple[SnapshotPeer, SnapshotPeer]]:
     async with (
-        snapshot_peer(directory / "receiver", RECEIVER, limits=limits) as receiver,
-        snapshot_peer(directory / "sender", SENDER, receiver, limits) as sender,
+        snapshot_peer(directory / "receiver", RECEIVER, limits=limits, log=log) as receiver,
+        snapshot_peer(directory / "sender", SENDER, receiver, limits, log) as sender,
     ):
         yield sender, receiver

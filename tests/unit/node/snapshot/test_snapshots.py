@@ -1,6 +1,7 @@
 """Tests of snapshot transfer between two members, with real databases, WALs and sockets."""
 
 import asyncio
+import json
 import os
 import shutil
 import socket
@@ -221,6 +222,26 @@ async def test_snapshot_is_rejected_without_disk_space(
         assert not await sender.wait_for_report()
         monkeypatch.undo()
         await install_snapshot(sender, receiver)
+
+
+async def test_repeated_snapshot_failures_are_summarized(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    log = Logger(outputs=[str(tmp_path / "log")])
+    async with snapshot_pair(tmp_path, log=log) as (sender, _):
+        sender.fill(10)
+        disk = SimpleNamespace(f_bavail=64, f_blocks=1000, f_frsize=1 << 20)
+        monkeypatch.setattr(os, "statvfs", lambda _: disk)
+        for _attempt in range(20):
+            sender.sender.send(sender.message())
+            assert not await sender.wait_for_report()
+    log.close()
+    lines = [json.loads(line) for line in (tmp_path / "log").read_text().splitlines()]
+    for message in ("failed to send a snapshot", "failed to receive a snapshot"):
+        errors = [line["error"] for line in lines if line["msg"] == message]
+        assert 1 <= len(errors) <= 6
+        assert "not enough disk space" in errors[0]
+    assert 1 <= sum(line["msg"] == "sending a snapshot" for line in lines) <= 6
 
 
 async def test_transfer_to_silent_receiver_times_out(tmp_path: Path) -> None:

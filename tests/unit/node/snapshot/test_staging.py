@@ -173,7 +173,7 @@ def test_missing_files_must_leave_free_disk_space(tmp_path: Path) -> None:
     free -= 4
     staging.begin(FILES)
     free -= 1
-    with pytest.raises(SnapshotError, match="10 bytes needed"):
+    with pytest.raises(SnapshotError, match="the snapshot needs 10 bytes"):
         staging.begin(FILES)
 
 
