@@ -67,8 +67,8 @@ class HandlerTasks:
             self._open_calls.add(task)
             return task
 
-        # Only denials of this RPC are audited. Its writes are KV and Lease calls, which are audited
-        # themselves, with the client's user and address.
+        # A Lock or Election RPC is audited only if it is denied. It makes its writes through
+        # internal KV and Lease calls, and those are audited with the client's user and address.
         return Rpc(path, Streaming(open_call), Access.DELEGATED, Audit.DENIALS, route)
 
     def stop(self) -> None:
@@ -138,8 +138,9 @@ class _CallTask:
             # message, but with the gRPC code UNKNOWN.
             status = Status(Code.UNKNOWN, str(error))
         except asyncio.CancelledError:
-            # The cancellation is not re-raised. The task would keep its traceback, in which a frame
-            # of Python 3.14's `asyncio.wait` refers to the task: a reference cycle.
+            # Do not re-raise the cancellation. The task would store the exception, and in Python
+            # 3.14 its traceback has a frame of `asyncio.wait` that refers back to the task. That
+            # reference cycle would keep the call in memory until the garbage collector runs.
             status = errors.CANCELED
         finally:
             self._task = None

@@ -122,7 +122,7 @@ class AuthService:
             Rpc(_SERVICE + "Authenticate", login, Access.PUBLIC, Audit.ALL, "auth/authenticate"),
         ]
 
-    # Reads.
+    # The methods below serve the Auth RPCs that only read, such as UserGet and RoleList.
 
     def _read_rpc(
         self,
@@ -182,7 +182,7 @@ class AuthService:
     def _role_list(self, _: rpc.AuthRoleListRequest) -> rpc.AuthRoleListResponse:
         return rpc.AuthRoleListResponse(roles=self._auth_store.roles())
 
-    # Calls that wait for bcrypt.
+    # The methods below serve the Auth RPCs that wait for bcrypt to hash or verify a password.
 
     def _password_hashing_handler(
         self,
@@ -257,9 +257,9 @@ class AuthService:
         self, caller: Responder, tag: int, request: rpc.AuthenticateRequest
     ) -> None:
         await self._pipeline.barrier.confirm(ReadScope.CLUSTER)
-        # The login may wait long for its hash, and the memory budget counts only its request. So
-        # keep no second copy of text whose length the client chooses: no unknown user name, and no
-        # more of the password than bcrypt reads.
+        # A login may wait a long time for bcrypt, and the memory budget counts its request only
+        # once. A client can send a huge name or password, so avoid keeping uncounted copies:
+        # replace an unknown name with "", and cut the password to the length that bcrypt reads.
         name = request.name if self._auth_store.find_user(request.name) is not None else ""
         password = request.password[:MAX_PASSWORD_BYTES]
         source = LoginSource(client_network(caller.remote), name)
@@ -291,19 +291,19 @@ class AuthService:
         hashed = self._password_hash(name)
         availability = self._availability
         # A standby cluster whose copy of the passwords may be outdated forwards logins to the
-        # primary cluster. It then bypasses the cache of correct passwords, because only the
-        # slowness of bcrypt here keeps a flood of logins from reaching the primary.
+        # primary cluster. In that case, skip the cache of correct passwords, so that each login
+        # first waits for bcrypt here. Only that delay keeps a flood of logins from the primary.
         use_cache = not availability.are_passwords_outdated
         is_match = await self._hasher.verify(password, hashed, source, use_cache=use_cache)
         await availability.poll_users()
-        # Reject an unknown user only after the hash and the poll above. A faster rejection would
-        # reveal which user names exist.
+        # `hashed` is None for an unknown user. Reject that user only here, after the same waits as
+        # for a known user, because a faster rejection would reveal which user names exist.
         if hashed is None:
             raise AuthFailedError
         revision = None
-        # Safety: on a standby cluster, the stored hash may be of a password that has since been
-        # changed on the primary cluster. The old password must not log in, so the primary checks
-        # it.
+        # Safety: a standby cluster copies its password hashes from the primary cluster, where the
+        # password may have changed since. The old password would still match the local hash, so ask
+        # the primary to verify the login.
         if availability.are_passwords_outdated:
             revision = await availability.log_in_to_primary(name, password)
         if revision is None:

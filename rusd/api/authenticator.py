@@ -112,9 +112,9 @@ class StreamIdentity:
         if self.user_name:
             return store.identity(self.user_name)
         identity = self._authenticator.identify_stream(self._stream)
-        # Remember the user for the rest of the stream only if the token has the current auth
-        # revision. A JWT with an older one may have been issued for a password that has since been
-        # changed.
+        # Once `user_name` is set, the stream's token is not checked again. So set it only if the
+        # token has the current auth revision: a JWT with an older revision may have been issued for
+        # a password that has since been changed.
         if identity is not None and identity.revision == store.revision:
             self.user_name = identity.user
         return identity
@@ -181,7 +181,8 @@ class Authenticator:
         valid user. Such a call is either rejected, or dispatched again once its token is known.
         """
         is_large = len(message) > MAX_ANONYMOUS_REQUEST_BYTES and self.store.enabled
-        # Safety: an unauthenticated client must not make the member parse a large request.
+        # Safety: parsing a large request takes time and memory, which a client that has not logged
+        # in must not be able to use up. So the observer gets an empty message instead.
         return b"" if is_large and not self.user_of(connection, head) else message
 
     def report_denial(
@@ -345,8 +346,9 @@ class Authenticator:
 
     def _identify_token(self, token: bytes, path: bytes) -> AuthIdentity:
         now = self._now()
-        # An auth change clears the token cache through a listener, but only once its whole log
-        # entry is applied. Until then, `has_unnotified_changes` shows that the cache may be stale.
+        # A change to users or roles may invalidate cached tokens. A listener then clears the cache,
+        # but only after the change's whole log entry is applied. In between,
+        # `has_unnotified_changes` is true, so clear the cache here. It also expires periodically.
         if now >= self._token_cache_expires_at or self.store.has_unnotified_changes:
             self._token_cache.clear()
             self._token_cache_expires_at = now + _TOKEN_CACHE_TTL_S

@@ -121,8 +121,9 @@ async def wait_until_first(client: LocalClient, waiter: LockWaiter) -> rpc.Respo
         await leave_queue(client, waiter)
         raise
     except asyncio.CancelledError:
-        # Start the cleanup without awaiting it. Otherwise this cancelled task would keep the
-        # client's request in memory, where no connection counts it any more.
+        # The client has gone. `leave_queue` starts deleting its key in the background, and is not
+        # awaited. Waiting would keep this task, and with it the client's request, in memory,
+        # although the memory budget no longer counts that request.
         leave_queue(client, waiter)
         raise
 

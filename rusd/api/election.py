@@ -58,7 +58,8 @@ class ElectionService:
                 raise
         if await wait_until_first(client, waiter) is None:
             # The candidate's own key was deleted while it waited, for example because its lease
-            # expired. etcd's concurrency package omits this check, and reports it as the leader.
+            # expired, so the campaign fails. etcd's concurrency package omits this check, and
+            # reports such a candidate as the leader.
             raise LocalCallError(_NOT_LEADER_MESSAGE)
         send(pb.CampaignResponse(header=waiter.header, leader=leader))
 

@@ -173,7 +173,8 @@ class AdmissionInterceptor:
         """Admits a new stream to its service, or rejects it. A stream that must wait for a leader,
         or for this member to catch up with its auth token, is held and checked again later.
         """
-        # Safety: a diverged member would serve data that the cluster does not have.
+        # Safety: if this member's Raft log has diverged from the cluster's, the member could serve
+        # data that the cluster does not have. So reject all but a few exempt methods.
         if self._replica.divergence is not None and method.path not in _DIVERGED_MEMBER_METHODS:
             return _reject(stream, errors.DIVERGED)
         if self._requires_auth and self._must_wait_for_auth(method.path):
@@ -383,7 +384,9 @@ class _PendingStream:
         if self._handler is not None:
             self._handler.message(data)
             return
-        # Safety: otherwise a waiting stream could buffer any amount of input.
+        # Safety: the stream has no handler while it waits for admission, so its messages are
+        # buffered here. Limit their size, including gRPC's 5-byte prefix, and give up the wait at
+        # the limit. Otherwise a client could fill the member's memory.
         self._remaining_buffer_bytes -= 5 + len(data)
         self._messages.append(data)
         if self._remaining_buffer_bytes < 0:
@@ -395,8 +398,9 @@ class _PendingStream:
             self._handler.half_closed()
 
     def closed(self) -> None:
-        # A queue of waiting streams may still refer to this object. Drop the stream and its
-        # messages, so that they do not stay in memory with it.
+        # The stream has closed, but this object may remain in a queue of streams that wait for
+        # admission. Drop the stream and its buffered messages, so that the queue does not keep them
+        # in memory.
         self._waiting = None
         self._messages.clear()
         if self._handler is not None:

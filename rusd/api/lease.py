@@ -109,8 +109,9 @@ class LeaseService:
 
     def rpcs(self) -> list[Rpc]:
         """Returns the service's RPCs."""
-        # These two reads set no `scope`, so the pipeline skips the read barrier. `PrimaryLeases`
-        # waits for the barrier itself, in whichever cluster is the primary and so owns the leases.
+        # These two reads set no `scope`, so the pipeline does not wait for ReadIndex. A standby
+        # cluster's leases belong to its primary cluster, so `PrimaryLeases` does that wait itself,
+        # in whichever cluster is the primary.
         ttl_read: Read[LeaseTimeToLiveRequest] = Read(
             parse=LeaseTimeToLiveRequest.FromString,
             execute=self._time_to_live,
@@ -163,7 +164,8 @@ class LeaseService:
     def _grant(self, call: UnaryCall, request: LeaseGrantRequest) -> None:
         """Proposes a lease, with a random ID if the client chose none."""
         client, tag, _, message = call
-        # Every member must grant the same lease, so ID and TTL are fixed before proposing.
+        # Choose the random ID and apply the minimum TTL before proposing, so that both are in the
+        # log entry. If each member chose them when it applies the entry, their leases could differ.
         ttl = max(request.TTL, self._min_ttl)
         if not request.ID or ttl != request.TTL:
             request.ID = request.ID or self._unused_lease_id()
@@ -324,8 +326,9 @@ class KeepAliveStream:
         except AuthError:
             self.finish(errors.LOGIN_EXPIRED)
 
-    # The next three methods implement `Responder` for the lease checkpoint that a renewal may need
-    # to restore the lease's full TTL. The tag is the lease ID.
+    # If a lease checkpoint in the Raft log has reduced a lease's remaining TTL, a renewal must
+    # first commit another checkpoint that restores the full TTL. The next three methods implement
+    # `Responder` to receive that proposal's outcome. Their tag is the lease ID.
 
     def is_awaiting(self, _tag: int, /) -> bool:
         return not self._stream.closed

@@ -182,8 +182,9 @@ class MaintenanceService:
         elif (alarms := self.encode_alarms(request.alarm)) or not self._probe.failure:
             client.reply(tag, self._pipeline.header() + alarms)
         else:
-            # Requests to this member time out, so fail instead of returning an empty alarm list.
-            # `etcdctl endpoint health` takes an empty list as proof that a proposal can commit.
+            # There is no alarm, but this member's health probe has found that requests time out.
+            # Fail instead of returning the empty list, which `etcdctl endpoint health` would take
+            # as proof that the member can commit a proposal.
             client.fail(tag, errors.TIMEOUT)
 
     def _downgrade(self, call: UnaryCall, request: rpc.DowngradeRequest) -> None:

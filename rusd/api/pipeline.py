@@ -220,7 +220,7 @@ class Pipeline:
         """The calls that have paused and are not finished."""
         self._tasks = BackgroundTasks()
 
-    # --- the path of a read and of a write ---------------------------------------------------
+    # --- the steps that every read and every write goes through, in order --------------------
 
     def _serve_read(self, call: Call[R], read: Read[R]) -> Steps[bytes]:
         # 1. A linearizable read waits until this member has applied all acknowledged writes.
@@ -235,13 +235,15 @@ class Pipeline:
             yield from wait_for(partial(self.authenticator.wait_for_token, ahead.index))
             self._authorize(call)
 
-        # 3. To bound its memory, a connection gets only a few large responses at a time, and none
-        # while its client leaves too many earlier ones unread.
+        # 3. A call whose response may be large waits while its connection already has several large
+        # responses in progress, or while its client leaves too many earlier ones unread. This
+        # bounds the memory that one connection can use.
         if not read.is_small(call.request):
             yield from self._wait_for_client(call)
 
-        # 4. Values that the read fetches in a single step are loaded into the cache first, so that
-        # a slow disk does not block the event loop. A long list instead fetches as it goes.
+        # 4. If the read will fetch its values without yielding to the event loop, they are loaded
+        # into the cache first, so that a slow disk does not block the loop. A read of a long range
+        # skips this, and loads its values in batches while it runs.
         yield from self._wait_for_time(call)
         yield from self._prefetch(call)
 
@@ -264,17 +266,19 @@ class Pipeline:
         yield from self._wait_for_time(call)
         yield from call.wait_for_stream()
         # Permissions are checked here, after the last wait, so that they hold at the revision that
-        # is read. A stream that resumes (`progress` is set) may have outlived its token.
+        # is read. A streaming read that has already sent data (`progress` is set) may continue
+        # after its token expires, so `_reauthorize` checks only its user's permissions.
         if call.progress is None:
-            # Safety: the user may have lost the permission while the call waited.
+            # Safety: the user may have lost the permission while the call waited, so check again.
             self._authorize(call)
         else:
             self._reauthorize(call)
         response = read.execute(call)
         if not isinstance(response, (bytes, Message)):
             response = yield from response
-            # Safety: a read in several steps may have seen data that was written after its user
-            # lost the permission.
+            # Safety: other requests ran while this read yielded, so its user may have lost the
+            # permission, and the read may have seen data that was written after that. Check the
+            # permission again before the response is sent.
             self._reauthorize(call)
         if isinstance(response, bytes):
             return response
@@ -286,9 +290,9 @@ class Pipeline:
         All waiting comes before the proposal, because a write that waited in the Raft log would
         delay all later ones. The state machine checks permissions when it applies the write.
         """
-        # 1. A transaction that would delay other writes for too long is rejected. The rejection
-        # reveals the size of its ranges, so this check needs current keys and the user's
-        # permission, like a read.
+        # 1. A transaction that would delay other writes for too long is rejected. A rejection tells
+        # the client something about the data in its ranges. So, like a read, `_check_work_limit`
+        # first waits until this member is up to date, and checks the user's permission.
         if isinstance(call.request, TxnPlan) and may_exceed_work_limit(self.keyspace, call.request):
             yield from self._check_work_limit(call)
 
@@ -311,13 +315,14 @@ class Pipeline:
                 yield reservation.wait
             client = ObservedClient(client, lambda _: reservation.release())
 
-        # 4. The proposer takes the call over. Only a slow wait in the steps above is logged here:
-        # `EntryApplier` logs the write if committing or applying it is slow.
+        # 4. The write is proposed, and leaves the pipeline. The slow-request log line here covers
+        # only the waits before the proposal: `EntryApplier` logs the write if committing or
+        # applying it is slow.
         if self.waiting.pop(call, None) is not None:
             self._log_if_slow(call, response_bytes=size)
         self._proposer.propose(kind, call.message, call.request, client, call.tag, key_count)
 
-    # --- the individual checks and waits of that path ----------------------------------------
+    # --- the checks and waits that `_serve_read` and `_serve_write` use ----------------------
 
     def _authorize(self, call: Call[R]) -> None:
         store = self.authenticator.store
@@ -353,8 +358,9 @@ class Pipeline:
             if loaded:
                 yield None
                 keys = uncached_keys(self.keyspace, call.request)
-            # Keep only this round's keys, because the memory budget does not count the list while
-            # the call waits for the disk.
+            # Each round of this loop loads at most `MAX_FETCHED_ROWS` keys, and the next round
+            # lists the uncached keys again. Drop the rest now, because the memory budget does not
+            # count this list while the call waits for the disk.
             del keys[MAX_FETCHED_ROWS:]
             if self.disk_slots.free <= 0:
                 call.drop_request()
@@ -433,7 +439,8 @@ class Pipeline:
             is_known = call.identity is not None or not self.authenticator.store.enabled
             write: Callable[..., None] = self._log.warn
             if failure is not None and (failure.code == Code.UNAVAILABLE or not self._has_leader()):
-                # In an outage every call fails, and a line for each would bury the cause.
+                # During an outage every call fails. Rate-limit these log lines, because one per
+                # call would bury the lines that show the outage's cause.
                 write = partial(self._throttle.event, "warn", "failed call", error=failure.message)
             write(
                 "request stats",
@@ -524,14 +531,15 @@ class Pipeline:
         call.client.stream.send(*parts)
         yield None
         yield from call.wait_for_stream()
-        # Safety: the user may have lost the permission while the stream was paused.
+        # Safety: the user may have lost the permission while the call waited for its client to
+        # read, so check again before the next message is built.
         self._reauthorize(call)
 
     def _reauthorize(self, call: Call[R]) -> None:
         if call.identity is not None and call.identity.revision == call.authorized_revision:
-            # A call that has passed its permission check may outlive its token, as a stream does.
-            # So keep its user without checking the token again, and check only that user's current
-            # permissions.
+            # This call has already passed a permission check, and may continue even if its token
+            # has expired since. Update its identity to the current auth revision, so that
+            # `_authorize` checks the user's current permissions but not the token.
             call.identity = self.authenticator.store.identity(call.identity.user)
         self._authorize(call)
 

@@ -112,8 +112,9 @@ class WatchService:
         after they have changed, and after stored data has grown.
         """
         used = self.watcher_bytes + self.hub.range_count * _RANGE_BYTES
-        # The streams' own overhead is counted in the memory budget for transfers, not in `used`. It
-        # is added here, so that watchers leave that budget enough room for their streams.
+        # `rebalance` returns how much memory watchers may use. The streams' own overhead is not in
+        # `used`, because the memory budget for requests and responses counts it. Add it to this
+        # comparison anyway, so that watchers leave that budget enough room for their streams.
         excess = used + len(self.streams) * STREAM_OVERHEAD_BYTES - self._pool.rebalance(used)
         if excess > 0 and self.watcher_bytes and not self.hub.is_purging:
             for stream in _streams_of_heaviest_connection(self.streams):
@@ -303,9 +304,9 @@ class WatchStream:
             return
         self._release(watcher)
         self._respond(WatchResponse(watch_id=watch_id, canceled=True, cancel_reason=reason))
-        # Remove the watcher from the hub only after the cancel response. The removal can trigger a
-        # progress response, which would tell a still active watcher that it has all events up to a
-        # revision although it has missed some.
+        # Send the cancel response before removing the watcher from the hub. Removing a lagging
+        # watcher can trigger a progress response for the whole stream. If that came first, the
+        # client would conclude that this watcher has received events that it never got.
         self._hub.remove(watcher)
 
     def _release(self, watcher: Watcher) -> None:
@@ -348,8 +349,9 @@ class WatchStream:
         if not self._stream.congested:
             return False
         if not self.awaits_memory:
-            # Release memory that was granted for the next events, or a client that does not read
-            # would hold it indefinitely.
+            # The stream is not waiting for memory, but may already have reserved some for its next
+            # events. Those cannot be sent now, so release the reservation. Otherwise a client that
+            # never reads would keep that memory from other clients indefinitely.
             self._release_reservation()
         return True
 
@@ -378,8 +380,9 @@ class WatchStream:
         except MemoryUnavailableError:
             self._reservation.wait(self.writable)
             return False
-        # The reservation only had to show that the events fit. Once they are sent, the memory
-        # budget counts them in the connection's buffers.
+        # The reservation has shown that the events fit in the memory budget, and is not needed any
+        # more. The caller sends them next, and the budget then counts them as part of the
+        # connection's buffers.
         self._release_reservation()
         return True
 
@@ -496,16 +499,17 @@ class WatchStream:
         """Reports that all events up to `revision` were sent, to no watcher that starts later."""
         self._drop_reached_start_revisions(revision)
         if revision < self._last_created_at_revision:
-            # A watcher was created after `revision`, so the stream-wide response must wait. New
-            # watchers may keep arriving, so the older ones each get their own response now.
+            # A response for the whole stream would give a watcher that was created after `revision`
+            # a revision from before its creation, so postpone that response. New watchers could
+            # keep postponing it, so send each older watcher its own now.
             older = [each for each in self.watchers if each.next_revision <= revision + 1]
             older = [each for each in older if each.id not in self._future_start_revisions]
             self._progress_requests = [self._keyspace.revision]
             if older:
                 self.multicast(older, EventChunk(revision, b"", 0))
-        # A stream-wide progress response applies to all watchers. A watcher may start at a later
-        # revision, for example after its client moved to a lagging member, and the response would
-        # then be below what that client has seen. etcd sends no response in that case.
+        # A progress response for the whole stream applies to all its watchers. As in etcd, send
+        # none while a watcher starts after `revision`, for example because its client has moved to
+        # this lagging member. That client would be told a revision below one it has already seen.
         elif not self._future_start_revisions:
             self._respond(WatchResponse(watch_id=_NO_WATCH_ID), revision)
 

@@ -198,9 +198,9 @@ class PasswordHasher:
             self._running_jobs.clear()
 
     def _dispatch_jobs(self) -> None:
-        # Look a password up in the cache only while a bcrypt thread is idle, so that a miss starts
-        # a hash at once. Otherwise an attacker could test guesses for free, by abandoning each
-        # login that does not succeed immediately.
+        # Start a job, even one whose password is in the cache of correct passwords, only while a
+        # bcrypt thread is idle, so that every wrong guess costs a hash. Otherwise an attacker could
+        # test guesses for free, by abandoning each login that does not succeed immediately.
         while (
             self._idle_threads > self._recent_cache_hits
             and (self._admin_jobs or len(self._login_jobs))

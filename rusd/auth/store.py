@@ -125,7 +125,7 @@ class AuthStore:
         # permissions of the roles that were just replaced.
         self._mark_changed()
 
-    # Queries.
+    # The methods below query the auth store's users, roles and permissions.
 
     def identity(self, user: str) -> AuthIdentity:
         """Returns a user's identity at the current auth revision."""
@@ -198,7 +198,7 @@ class AuthStore:
         granted = self._require_role(role).keyPermission
         return [_ROOT_PERMISSION] if role == ROOT else list(granted)
 
-    # Changes.
+    # The methods below change the auth store, and return the database rows to write.
 
     def replace(
         self, enabled: bool, revision: int, users: Iterable[User], roles: Iterable[Role]

@@ -25,9 +25,9 @@ def server_context(
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     _set_versions_and_ciphers(context, settings)
-    # OpenSSL does not re-verify the certificate of a resumed session. Without tickets, only TLS 1.2
-    # sessions can be resumed, and only with this context, which is replaced when the files change.
-    # The checks after the handshake (`PeerCertVerifier`) also cover resumed sessions.
+    # Disable session tickets. OpenSSL does not re-verify the certificate of a resumed session, so a
+    # ticket could outlive the trust in it. Only TLS 1.2 sessions can then be resumed, and only
+    # until a change to the files replaces this context. `PeerCertVerifier` checks those too.
     context.options |= ssl.OP_NO_TICKET | ssl.OP_CIPHER_SERVER_PREFERENCE
     context.num_tickets = 0
     if settings.endpoint == "client":

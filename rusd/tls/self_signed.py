@@ -85,8 +85,9 @@ def _generate(
         .sign(private, SHA256())
     )
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    # Delete the old certificate and write the new one last. After a crash in between, the
-    # certificate is missing, so the next start generates both files again.
+    # Delete the old certificate first and write the new one last, so that a crash cannot leave the
+    # new key with the old certificate. If the certificate is missing, the next start generates both
+    # files again.
     certificate.unlink(missing_ok=True)
     pem = private.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption())
     _write_atomically(key, pem, 0o600)

@@ -100,10 +100,11 @@ class TlsTransport:
             self._tcp_transport.resume_reading()
             self._decrypt_and_deliver()
 
-    # --- towards the network -----------------------------------------------------------------
+    # --- `asyncio.Protocol`, called by the underlying TCP transport --------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports have the methods of asyncio.Transport without being one.
+        # Use a cast, not an `isinstance` check: uvloop's transports have the methods of
+        # `asyncio.Transport`, but do not inherit from it.
         self._tcp_transport = cast(asyncio.Transport, transport)
         name = transport.get_extra_info("peername")
         if isinstance(name, tuple):
@@ -240,7 +241,7 @@ class TlsTransport:
         if data and not self._tcp_transport.is_closing():
             self._tcp_transport.write(data)
 
-    # --- towards the protocol ----------------------------------------------------------------
+    # --- `asyncio.Transport`, called by the application protocol that runs over TLS ----------
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if not data or not self._can_send or self._tcp_transport.is_closing():
@@ -346,7 +347,7 @@ class TlsTransport:
                     return value
         return None
 
-    # --- for a thread ------------------------------------------------------------------------
+    # --- handing the connection to a thread that uses blocking I/O ---------------------------
 
     def to_blocking_socket(self) -> TlsSocket:
         """Pauses reading, and returns a blocking socket through which a thread can use the

@@ -37,8 +37,9 @@ def client_ssl_context(ca_file: str, cert: str, key: str, *, verify: bool = True
                 error.verify_message = message
                 raise error
             if not is_valid_for(host, [each for each in names if "*" not in each], addresses):
-                # Only a wildcard matches the host, and a wildcard can evade a name that a CA
-                # excludes. The module that checks this is slow to import, so it is loaded here.
+                # Only a wildcard matches the host. OpenSSL accepts *.example.com even from a CA
+                # whose name constraints exclude db.example.com, so check the chain for that case.
+                # The import is slow, so it is done only here.
                 from rusd.tls.verify import check_issuers, peer_chain
 
                 check_issuers(peer_chain(self, "verified"))

@@ -133,8 +133,9 @@ def _renews(new: x509.Certificate, old: x509.Certificate) -> bool:
             basic is not None
             and basic.ca
             and new.subject == old.subject
-            # Safety: a CA with another key or other constraints must not extend the old one's
-            # trust.
+            # Safety: the old CA certificate stays trusted for as long as its renewal is in the CA
+            # file. If a certificate with another key or other constraints counted as a renewal,
+            # replacing a compromised or too permissive CA would not end the trust in it.
             and new.public_key() == old.public_key()
             and _constraints(new) == _constraints(old)
         )

@@ -29,7 +29,8 @@ class FdBudget:
             )
         self._log = log
         self._next_warning_at: dict[str, float] = {}
-        # With a low limit the reserves shrink, so that clients get about half of the descriptors.
+        # Some descriptors are reserved for the member's own files, for peers and for metrics. Below
+        # a limit of 1024, scale those reserves down, so that clients still get about half.
         scale = min(1.0, self._limit / 1024)
         free = self._limit - 2 * max_database_files()
         self.peers = self._create_quota("peer", free := free - int(scale * _RESERVED_INTERNAL_FDS))

@@ -223,8 +223,9 @@ class InProcessCall(InProcessPeer):
         if self.response_slot is None:
             retry()
         elif self._is_awaited:
-            # Only a call that is still awaited may queue for the slot. The caller of an abandoned
-            # call has gone, and would never release the slot.
+            # The slot is the connection's permission to build one large response. Queue for it only
+            # while the caller still waits for the result, because a caller that has gone would
+            # never release the slot.
             self.response_slot.wait(retry)
 
     def reply(self, _stream_id: int, message: bytes) -> None:
@@ -294,7 +295,7 @@ class InProcessStream:
         self._handler: StreamHandler | None = None
         self._deadline_timer: asyncio.TimerHandle | None = None
 
-    # --- the service's end -------------------------------------------------------------------
+    # --- `ServerStream`, called by the service that handles the call -------------------------
 
     def send(self, *parts: bytes) -> None:
         if not self.closed:
@@ -318,7 +319,7 @@ class InProcessStream:
     def congested(self) -> bool:
         return self._observer.congested
 
-    # --- the caller's end --------------------------------------------------------------------
+    # --- called by the in-process client that makes the call ---------------------------------
 
     def open(self, method: StreamMethod) -> None:
         """Starts the call: starts its deadline timer, and has `method` create the service's stream

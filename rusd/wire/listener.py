@@ -244,7 +244,8 @@ class _TlsSniffer(asyncio.Protocol):
         self._timeout_s = timeout
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports have the methods of asyncio.Transport without being one.
+        # Use a cast, not an `isinstance` check: uvloop's transports have the methods of
+        # `asyncio.Transport`, but do not inherit from it.
         self._transport = cast(asyncio.Transport, transport)
         loop = asyncio.get_running_loop()
         self._timer = loop.call_later(self._timeout_s, self._transport.abort)

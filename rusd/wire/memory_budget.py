@@ -161,8 +161,9 @@ class Reservation:
         if needed <= self.size_bytes or needed <= UNRESERVED_BYTES:
             return
         if not budget.has_room(needed, self.size_bytes):
-            # Wait for at least twice the bytes held so far. The work starts over after each wait,
-            # so without doubling, a read that keeps growing would be restarted many times.
+            # There is no room, so the caller must wait for memory and then start its work over. Ask
+            # for at least twice the current reservation. Without doubling, a read whose response
+            # keeps growing would be restarted many times.
             needed = min(max(needed, 2 * self.size_bytes), budget.max_reservation_bytes)
             self.release()
             self._needed_bytes = needed
@@ -307,7 +308,9 @@ class _Progress:
         """
         self.slow_checks = min(self.slow_checks + 1, _SLOW_CHECKS)
         drained = (transferred - self._transferred) * _MAX_CHECKS_TO_DRAIN
-        # Safety: a client that reads a trickle must not hold the memory forever.
+        # Safety: if any progress were enough, a client that reads a few bytes per second could keep
+        # its responses in memory forever. So a client is slow if, at its recent rate, it would need
+        # over `_MAX_CHECKS_TO_DRAIN` checks to transfer the `held` bytes that are kept for it.
         is_slow = held <= 2 * self._held and drained < held * self.slow_checks
         return self if is_slow else _Progress(held, transferred)
 
@@ -396,8 +399,9 @@ class MemoryBudget:
         flow = waiter.reservation.flow
         self._waiters.push(flow, waiter)
         heappush(self._waiters_by_size, waiter)
-        # Charge the client for the reservation now, not on admission, so that the fair queue serves
-        # other clients first until they have reserved as many bytes.
+        # The fair queue serves the client that has been charged the least. Charge for the size now,
+        # not when the memory is granted, so that other clients go first until they have reserved as
+        # many bytes.
         self._waiters.charge(flow, _BUDGET_COST_S * waiter.size / self.capacity_bytes)
         self.is_contended = True
         self.on_usage_changed()
@@ -427,8 +431,9 @@ class MemoryBudget:
         self.is_tight = used > _sixteenths(self.capacity_bytes, _TIGHT_SIXTEENTHS)
         self.is_exhausted = used > self.capacity_bytes
         if self.is_tight and self._loop.time() >= self._next_trim_at:
-            # malloc keeps the pages of freed small buffers, and maps new pages for large ones.
-            # Without trimming, the process would hold both, far beyond the budget.
+            # malloc keeps the pages of freed small buffers, but maps new pages for large buffers.
+            # The process would then occupy both, far beyond the budget, so periodically return the
+            # free pages to the kernel.
             self._next_trim_at = self._loop.time() + _TRIM_INTERVAL_S
             trim_heap(self._max_heap_bytes)
         if self.is_exhausted:
@@ -461,8 +466,9 @@ class MemoryBudget:
         while self.waiting_count:
             waiter = self._waiters.peek()
             if not waiter.is_stale:
-                # Safety: a waiter that does not fit must keep waiting, because admitting it would
-                # exceed the memory budget.
+                # Safety: stop at the first waiter whose reservation does not fit, because granting
+                # it would exceed the memory budget. Memory that small calls were granted out of
+                # order (`_overtaker_bytes`) has its own share of the budget, and is not counted.
                 if self.used_bytes - self._overtaker_bytes > self._max_used_beside(waiter.size):
                     return
                 self._admit(waiter)
@@ -507,8 +513,9 @@ class MemoryBudget:
         previous = self._progress
         self._progress = {}
         if self.used_bytes <= _sixteenths(self.capacity_bytes, _BASELINE_SIXTEENTHS):
-            # If the previous check tracked connections, a backlog has just ended. Return its freed
-            # buffers to the kernel, because malloc would keep them.
+            # Little memory is in use now. `previous` is non-empty only if the usage was higher at
+            # the last check, so buffers have just been freed. Return their pages to the kernel,
+            # because malloc would keep them.
             if previous:
                 trim_heap(0)
             return
@@ -518,8 +525,9 @@ class MemoryBudget:
             progress = previous.get(connection) or _Progress(0, 0)
             progress = progress.check(held, connection.transferred_bytes)
             self._progress[connection] = progress
-            # A connection with nearly empty buffers is waiting for the member, not the other way
-            # round, so its low transfer rate must not get it closed as a slow client.
+            # A connection with nearly empty buffers transfers little because the member has nothing
+            # for it yet, not because its client is slow. So only a connection with a backlog of
+            # buffered data can be closed as slow.
             has_backlog = connection.buffered_bytes >= _MIN_SLOW_BUFFER_BYTES
             if has_backlog and progress.slow_checks == _SLOW_CHECKS:
                 slow.append((held, connection))
@@ -533,13 +541,14 @@ class MemoryBudget:
             allowed = self._max_used_beside(first.size)
             first.checks_as_first += 1
             if first.checks_as_first > _MAX_CHECKS_TO_DRAIN:
-                # The first waiter has waited so long that every prompt client has read its
-                # responses. Treat all connections as slow, because other traffic on a connection
-                # can hide a stalled call that holds memory.
+                # The first reservation in the queue has waited for memory for longer than any
+                # client may take to read its responses. A stalled call may be holding the memory,
+                # hidden by other traffic on its connection, so treat all connections as slow.
                 slow = self._holdings()
         if 0 < self.used_bytes - allowed <= self._total_bytes(not_reading):
-            # Closing the clients that leave responses unread can free enough memory. Close only
-            # those, until all waiters fit: the other slow connections may just be idle.
+            # Closing the connections whose clients leave responses unread can free enough memory.
+            # So close only those, until all waiting reservations fit. The other connections that
+            # transfer little are spared, because they may just be idle.
             wanted = self.used_bytes + sum(waiter.size for waiter in self._waiters_by_size)
             self._close_largest(not_reading, wanted - self.max_reservation_bytes, Limit.SLOW_CLIENT)
         else:
@@ -568,7 +577,8 @@ class MemoryBudget:
             reason = f"closed a connection that held {size} of {self.capacity_bytes} bytes"
             self.refusals.record(limit, connection.peer, reason)
             excess -= size - connection.shared_bytes
-            # A shared chunk is freed only when the last connection that refers to it is closed.
+            # Connections can share data, such as a watch event, which is freed only when the last
+            # of them is closed. So measure how much shared data this abort really frees.
             shared_before = self.shared_chunks.size_bytes
             connection.abort()
             excess -= shared_before - self.shared_chunks.size_bytes

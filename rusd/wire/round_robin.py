@@ -75,8 +75,8 @@ class RoundRobinScheduler:
 
     def _push(self, queue: FairQueue[Schedulable], item: Schedulable) -> None:
         user, input_bytes = self._items[item]
-        # The flow's key has the item's ID, not the item. The queue remembers idle flows, and would
-        # otherwise keep closed connections in memory.
+        # The queue accounts time per key, and remembers a key after its item has left. So the key
+        # has `id(item)`, not the item, which would keep closed connections in memory.
         queue.push((user, id(item)), item)
         queue.charge((user, id(item)), min(input_bytes * _INPUT_BYTE_COST_S, STEP_DURATION_S))
 
@@ -102,8 +102,9 @@ class RoundRobinScheduler:
                 self._backlog_slices = 0
             else:
                 if self._fair_queue is not None:
-                    # During a lasting backlog, new work must go through the fair queue too. If it
-                    # ran at once, a client could get more time by opening more connections.
+                    # The backlog has lasted long enough for the fair queue to be in use. Mark the
+                    # time slice as used up, so that new work is queued too. If new work ran at
+                    # once, a client could get more time by opening more connections.
                     self.exhaust_slice()
                 self._wake()
 

@@ -281,15 +281,16 @@ class _ProtocolSniffer(asyncio.Protocol):
         self._accepted_at = monotonic()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports have the methods of asyncio.Transport without being one.
+        # Use a cast, not an `isinstance` check: uvloop's transports have the methods of
+        # `asyncio.Transport`, but do not inherit from it.
         self._transport = cast(asyncio.Transport, transport)
         self._server.add_sniffer(self)
         if not remote_address(transport) and isinstance(
             transport.get_extra_info("sockname"), tuple
         ):
-            # A TCP connection without a remote address was reset before it was accepted. Its
-            # requests are still readable, but would have no address for the audit log or for fair
-            # queuing.
+            # A TCP connection has no remote address if the client reset it before it was accepted.
+            # Its requests are still readable, but the audit log and fair queuing need the client's
+            # address, so drop the connection without serving them.
             self._transport.abort()
 
     def connection_lost(self, _exc: Exception | None) -> None:

@@ -135,8 +135,9 @@ class JsonGateway:
         return task
 
     def _encode(self, steps: Steps[bytes], on_done: Callable[[bytes], None]) -> Steps[None]:
-        # A task's first step runs at once, outside the scheduler's time budget. Yield first, so
-        # that all of the conversion runs in this connection's fair share.
+        # The caller runs this generator up to its first `yield` at once, outside the scheduler.
+        # Yield before doing any work, so that the scheduler runs the whole conversion to JSON, and
+        # shares the time fairly among connections.
         yield None
         try:
             on_done((yield from steps))
@@ -394,7 +395,8 @@ class _RequestFeeder:
         elif body.error is not None and body.error.code == Code.RESOURCE_EXHAUSTED:
             stream.fail(body.error)
         elif not isinstance(exchange, WebSocket):
-            # As in etcd, invalid JSON ends the request stream but not the response stream.
+            # The HTTP body has ended, or its remainder is invalid JSON. As in etcd, either ends
+            # only the stream of requests: the client keeps receiving responses.
             stream.half_close()
         elif body.error is None and self._route.client_streaming:
             exchange.receive(self._on_websocket_message, body.partial_bytes)
@@ -443,8 +445,9 @@ class _UnaryResponder:
             steps = to_json_body(self._response_type, result)
             self._gateway.encode(self._exchange, len(result), steps, self._send_ok)
             return
-        # Free the connection's large-response slot before sending in chunks. The client may read
-        # this response only after another one, which could be waiting for the slot.
+        # A connection may build only a few large responses at once, and this call has one of those
+        # slots. Free the slot before sending in chunks, or the connection could deadlock: the
+        # client may read this response only after another one that is waiting for the slot.
         self._release_slot()
         self._reservation.set_client_paced(is_paced=True)
         self._exchange.begin(200, (_JSON_CONTENT_TYPE_HEADER, *_OK_HEADERS))
@@ -476,8 +479,9 @@ class _UnaryResponder:
 
     def closed(self) -> None:
         self._release_slot()
-        # `_chunks` is set while the response waits for the client to read. If a conversion to JSON
-        # is running instead, that releases the memory reservation when it finishes.
+        # Release the response's memory here only if `_chunks` is set, which means that the response
+        # is waiting for the client to read. While a chunk is being converted to JSON, `_chunks` is
+        # None, and the memory is released when that conversion finishes.
         if self._chunks is not None:
             self._release()
         if self.call is not None:

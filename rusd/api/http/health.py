@@ -130,8 +130,8 @@ class HealthChecks:
         if self._replica.divergence is not None and "CORRUPT" not in excluded:
             done(f"ALARM CORRUPT: {self._describe_conflict() or errors.DIVERGED.message}")
             return
-        # `?exclude=NOSPACE` also excludes a full WAL disk. kubeadm's liveness probe passes it, and
-        # restarting the member would free no disk space.
+        # `?exclude=NOSPACE` also ignores a full WAL disk. kubeadm's liveness probe uses that
+        # parameter, and failing the probe would restart the member, which frees no disk space.
         if self._replica.disk_full_error is not None and "NOSPACE" not in excluded:
             done("NO ROOM FOR THE LOG")
         elif serializable:
@@ -205,8 +205,9 @@ class HealthChecks:
         if self._probe.has_timed_out:
             on_read(ReadTimeoutError())
         else:
-            # A LIVENESS read does not wait for a long or stalled write of keys. That is acceptable
-            # only while the periodic probe runs, because the probe's own read times out on a stall.
+            # A LIVENESS read confirms the quorum without waiting for key writes to be applied, so a
+            # long write does not fail this check. But it would miss a stalled write too. So use it
+            # only while `_probe` runs, whose periodic linearizable read detects stalls.
             scope = ReadScope.LIVENESS if self._probe.is_running else ReadScope.CLUSTER
             self._reads.wait(scope, on_read)
 

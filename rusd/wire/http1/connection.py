@@ -263,10 +263,11 @@ class Http1Connection(asyncio.Protocol):
         self.remote = ""
         """The client's address and port."""
 
-    # --- asyncio -----------------------------------------------------------------------------
+    # --- `asyncio.Protocol`, called by the transport -----------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports have the methods of asyncio.Transport without being one.
+        # Use a cast, not an `isinstance` check: uvloop's transports have the methods of
+        # `asyncio.Transport`, but do not inherit from it.
         self._transport = cast(asyncio.Transport, transport)
         self.secure = transport.get_extra_info("ssl_object") is not None
         self.remote = remote_address(transport)
@@ -348,7 +349,7 @@ class Http1Connection(asyncio.Protocol):
             exchange.listener.writable()
         self.process_input()
 
-    # --- requests ----------------------------------------------------------------------------
+    # --- parsing requests and passing them to their handlers ---------------------------------
 
     def process_input(self) -> None:
         """Handles buffered requests in order. Stops when a handler returns before completing its

@@ -143,8 +143,8 @@ class WebSocket:
             self._close(CloseCode.NORMAL_CLOSURE)
 
     def drain(self) -> None:
-        # The handler sets `listener` when it starts a call. Without a call in flight, the socket
-        # can close at once for the server's shutdown.
+        # The server is shutting down. `listener` is None until the HTTP handler starts a call on
+        # this WebSocket, so in that case there is no call to wait for, and the socket closes now.
         if self.listener is None:
             self._close(CloseCode.GOING_AWAY)
 

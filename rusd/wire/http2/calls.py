@@ -238,7 +238,7 @@ class CallTable:
         self._dispatcher = dispatcher
         self._log = log
 
-    # --- for the services --------------------------------------------------------------------
+    # --- called by the gRPC services to respond to unary calls -------------------------------
 
     def reply(self, stream_id: int, message: bytes) -> None:
         """Completes a unary call with `message` and status OK. Does nothing if the stream is
@@ -343,8 +343,9 @@ class CallTable:
         call = self._calls.get(stream_id)
         if self.transport is None or call is None or call.state != DISPATCHED:
             return
-        # The call needs a full `Stream`, because only `_close_stream` takes the retained request
-        # out of the memory budget again if the client resets the call.
+        # While the call waits, its request counts towards the memory budget (`retain`). If the
+        # client resets the call, only `_close_stream` undoes that, and it runs only for a `Stream`.
+        # So turn the call's lightweight record into a `Stream` first.
         self._ensure_stream(stream_id, call)
         self.inbound.retain(stream_id, call.request_bytes + _WAITING_CALL_BYTES)
         self.backpressure.deferred_calls[stream_id] = retry
@@ -383,7 +384,7 @@ class CallTable:
         route = self.last_route
         return "" if route is None else self._dispatcher.user_of(self, route.head)
 
-    # --- requests ----------------------------------------------------------------------------
+    # --- receiving requests and passing them to the services ---------------------------------
 
     def count_header_list(self, size: int) -> None:
         """Counts a decoded header list of `size` bytes towards the memory budget, if it is
@@ -618,8 +619,9 @@ class CallTable:
             streams[stream] = None
         else:
             stream.delivery_postponed = False
-            # A handler that responds within this step can queue its own stream again. Remove the
-            # stream, or an HTTP handler would run a second time with an empty body.
+            # If the handler responded during this step, that may have put its stream back in
+            # `streams`, although no message is left to deliver. Remove the stream, or an HTTP
+            # handler would run a second time with an empty body.
             streams.pop(stream, None)
         if not stream.remote_closed:
             self.inbound.update_stream_window(stream)
@@ -637,8 +639,9 @@ class CallTable:
         stream.state = DISPATCHED
         stream.request_bytes = len(message)
         self.inbound.on_dispatched(stream)
-        # A reservation covers at most the compressed size of a request, so count the decompressed
-        # message towards the memory budget separately.
+        # The memory that was reserved to receive a compressed request is based on its compressed
+        # size. The decompressed message may be far larger, so count it towards the memory budget
+        # separately.
         if stream.reader.decompressed_bytes:
             self.inbound.retain(stream.id, len(message))
         stream.batch.append((self, stream.id, stream.head, message))
@@ -740,8 +743,9 @@ class CallTable:
         if stream_id in self.backpressure.deferred_calls:
             del self.backpressure.deferred_calls[stream_id]
             self.inbound.forget(stream_id)
-            # A deferred call is not running in its service and will now never be resumed, so no
-            # response will come that could remove an ABANDONED record.
+            # The call was waiting for its turn to build a large response, and will now never be
+            # resumed. Do not record it as ABANDONED: only the service's response removes that
+            # record, and no response will come.
             return
         streams = self.streams
         self._calls[stream_id] = OpenCall(route, ABANDONED)
@@ -798,18 +802,21 @@ class CallTable:
                 self.stats.record_finished(call.route.head.path, Code.CANCELLED)
         remaining = {stream.id: stream for stream in streams.full_streams()}
         for stream in remaining.values():
-            # The stream may expire before `close_batch` reaches it. In RESPONDING, closing it does
-            # not leave an ABANDONED record, which `close_batch` could not handle.
+            # `close_batch` closes these streams later, and handles only `Stream` objects. If a
+            # call's deadline passed first, its stream would be replaced by an `OpenCall` that
+            # awaits the service's response. The state RESPONDING prevents that replacement.
             stream.state = RESPONDING
-            # Drop the queued responses now, not in `close_batch`: after aborting a connection, the
-            # memory budget checks at once how much that has freed.
+            # Drop the stream's unsent responses now, not later in `close_batch`. When the memory
+            # budget aborts a connection, it checks at once how much memory that has freed, to
+            # decide whether it must abort another one.
             self.outbound.discard(stream)
         self._calls.clear()
         self._calls.update(remaining)
         streams.abandoned_call_count = 0
         self.backpressure.clear()
-        # A proposed write refers to this table until it is applied, even after the connection has
-        # closed. Drop the last route, so that its request headers do not stay in memory that long.
+        # A proposed write refers to this `CallTable` until the write is applied, even after the
+        # connection has closed. Drop `last_route`, which has the latest request's headers, so that
+        # those do not stay in memory that long.
         self.last_route = None
         self.next_deadline = NO_DEADLINE
         # Close in batches: there may be thousands of streams, each with a handler to call.

@@ -158,7 +158,7 @@ class Http2Connection:
         self._limits = limits
         self._log = log
 
-    # --- receiving ---------------------------------------------------------------------------
+    # --- receiving and parsing the client's frames -------------------------------------------
 
     def data_received(self, data: bytes) -> None:
         """Buffers received bytes and parses their frames. If this event loop iteration has no
@@ -475,8 +475,8 @@ class Http2Connection:
         size = end - start
         if (
             handler is None
-            # A stream's first message takes the general path, which counts it towards the memory
-            # budget.
+            # Leave a stream's first message to `_handle_data`. A server-streaming call keeps that
+            # message, so it must count towards the memory budget, which this fast path skips.
             or not stream.messages_received
             or stream.remote_closed
             or stream.reader.buffered_bytes
@@ -522,7 +522,8 @@ class Http2Connection:
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Sends the server's SETTINGS and initial window, and registers the connection."""
-        # uvloop's transports have the methods of asyncio.Transport without being one.
+        # Use a cast, not an `isinstance` check: uvloop's transports have the methods of
+        # `asyncio.Transport`, but do not inherit from it.
         self.calls.transport = transport = cast(asyncio.Transport, transport)
         self.calls.remote = remote_address(transport)
         limits = self._limits

@@ -71,7 +71,8 @@ class Http2Exchange:
 
     def respond(self, response: HttpResponse) -> None:
         fields = [*response.headers]
-        # In a 304 (Not Modified), content-length would have to be the size of the omitted body.
+        # Omit content-length from a 304 (Not Modified). There it must be the size of the body that
+        # a 200 would have had, not the size of the 304's own empty body.
         if response.status != 304:
             fields.append(("content-length", str(len(response.body))))
         if response.content_type:

@@ -108,9 +108,9 @@ class InboundFlow:
         reader = stream.reader
         missing = reader.missing_bytes
         if not missing:
-            # Messages that the handler has not taken yet reduce the window, so that the client
-            # cannot send faster than they are handled. A plain HTTP body does not reduce it,
-            # because the body is a single message that may exceed the window.
+            # Shrink the flow-control window by the messages that the handler has not taken yet, so
+            # that the client cannot send faster than they are handled. A plain HTTP body is exempt:
+            # it is taken only when complete, so a body larger than the window would stall.
             free = DEFAULT_WINDOW_BYTES - (0 if stream.is_plain_http else reader.buffered_bytes)
             if free > 0 and stream.request is None:
                 self._release_budget(stream)

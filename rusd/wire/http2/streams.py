@@ -143,9 +143,9 @@ class Stream(OpenCall):
         """The stream's send window, in bytes. It can be negative after the client lowers
         SETTINGS_INITIAL_WINDOW_SIZE.
         """
-        # Only a streaming call's queue tracks shared chunks, such as a watch event that many
-        # streams refer to and that counts once. A unary response is built for one call, and is
-        # never shared.
+        # The send queue of a streaming call (`route.batch` is None) tracks the byte strings that it
+        # shares with other streams, such as a watch event, so that the memory budget counts each
+        # only once. A unary response is built for one call, and needs no such tracking.
         self.send_queue = SendQueue(calls.memory.shared_chunks if route.batch is None else None)
         self.final_status: bytes | None = None
         """The HPACK-encoded gRPC trailers to send once the call has finished, or None until then. A
