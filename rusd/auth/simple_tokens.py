@@ -28,7 +28,7 @@ DEFAULT_TOKEN_TTL_S: Final = 300
 _SECRET_ALPHABET: Final = string.ascii_letters
 _SECRET_LENGTH: Final = 16
 _LOG_INDEX_PATTERN: Final = re.compile(r"[1-9][0-9]{0,19}")
-_TOKEN_BYTES: Final = 500
+_TOKEN_BYTES: Final = 560
 """The approximate memory that one token takes.
 
 When the tokens fill their share of the member's memory, the least recently used token of the user
