@@ -1,7 +1,35 @@
 """The Raft state of one member, and the rules for followers and candidates.
 
-See the paper, figure 2, and the thesis, chapters 3, 4 and 6 and section 9.6. The rules for leaders
-are in `leader.py`, and the interface for the node is in `raw_node.py`.
+The problem: the members must elect at most one leader per term, and that leader must have every
+committed entry, although members crash and messages are lost, delayed or duplicated. See the paper,
+figure 2, and the thesis, chapters 3, 4 and 6 and section 9.6.
+
+The model: `RaftCore` is a state machine without I/O. The *node*, which is the code that drives the
+core (`rusd.node`), calls `tick` as time passes and `step` for each message from a peer. `step`
+compares the terms, and then calls the handler for the member's role and the message's kind. The
+rules for leaders are in `leader.py`, and the interface for the node is in `raw_node.py`.
+
+* A message that promises something, such as a vote or an acknowledgement of entries, goes into
+  `messages_after_sync`. The node sends it only after the fsync, so a crash cannot break the
+  promise.
+* A configuration change takes effect when it is applied, as in etcd, not when it is appended.
+* After a restore or a disk rollback, the same index and term can name different entries. So
+  messages also carry the ID of an *epoch*: a random ID that a leader chooses for all entries of its
+  term (`history.py`). Logs whose epochs differ at a committed index have *diverged*.
+
+Example: members 1, 2 and 3 are voters, and `election_ticks` is 10. Member 1, the leader of term 4,
+loses power. Member 2's log ends at index 10, and member 3's at index 7, both in term 4.
+
+1. Member 2 has drawn a timeout of 13 ticks, from the range 10 to 19. After 13 ticks without a
+   heartbeat it sends PRE_VOTE for term 5, but stays in term 4.
+2. Member 3 grants the pre-vote, because it has not heard from the leader for at least 10 ticks
+   either, and member 2's log is at least as up-to-date as its own. Neither member writes to disk.
+3. Two of three pre-votes are a quorum. Member 2 enters term 5, votes for itself, fsyncs both facts,
+   and then sends VOTE.
+4. Member 3 enters term 5, fsyncs its vote for member 2, and then replies. Member 2 is the leader.
+
+Had member 3 timed out first, member 2 would have rejected its pre-vote, because entries 8 to 10 may
+be committed. No term would have changed.
 """
 
 from collections.abc import Callable, Sequence
@@ -112,13 +140,18 @@ class RaftCore:
         """
         self.reads: list[ReadState] = []
         self.load_requests: list[tuple[int, int]] = []
-        """The followers that need entries from the WAL, each with the first index."""
+        """The requests for the node to read entries from the WAL. Each is the ID of a lagging
+        follower and the first index that it needs.
+        """
         self.last_timeout_now: Message | None = None
+        """The last TIMEOUT_NOW that this member accepted. It has the reason for the leader
+        transfer.
+        """
         self._deferred_snapshot: Message | None = None
         self._received_index = 0
         """The index up to which the log matches the current leader's, whether fsynced or not."""
         self._abstention_ticks = 0
-        """The ticks for which this member still leaves elections to others, after `step_down`."""
+        """The remaining ticks during which this member does not campaign, after `step_down`."""
         self._leaderless_terms = 0
         """The number of terms in which this member has voted since it last knew a leader."""
         self._handlers: dict[Role, dict[int, MessageHandler]] = self._handlers_by_role()
@@ -169,11 +202,13 @@ class RaftCore:
         """Whether this follower has not heard from a leader for two election timeouts."""
         return self.role is Role.FOLLOWER and self.elapsed_ticks >= 2 * self.config.election_ticks
 
-    # Time.
+    # Ticks, and starting elections.
 
     def tick(self) -> None:
         """Advances the logical clock by one tick, which may start an election or a heartbeat."""
-        # No peer can respond to a vote or a vote request that still waits for this member's disk.
+        # While no leader is known, pause the election timer until this member's term and vote are
+        # fsynced. Its vote or vote requests are not sent before then, so a slow disk would
+        # otherwise time out every election.
         if self.leader != NO_MEMBER or self.durable_vote == (self.term, self.vote):
             self.elapsed_ticks += 1
         if self._abstention_ticks:
@@ -183,7 +218,8 @@ class RaftCore:
         elif self.elapsed_ticks >= self.election_timeout_ticks and self.can_lead:
             self._start_election()
         elif self.role is Role.PRE_CANDIDATE:
-            # A voter ignores the request until it has given up on the leader too.
+            # Repeat the pre-vote requests on every tick. A voter ignores them until it too has not
+            # heard from the leader for an election timeout, so a later request can succeed.
             self._request_pre_votes()
         elif self.config.forgets_silent_leader and self.is_leader_silent:
             self._report_leader_lost(has_exited=False)
@@ -197,7 +233,8 @@ class RaftCore:
         else:
             self._report_campaign_end(is_won=False)
         if self.log.has_unapplied_conf_change():
-            # The unapplied configuration may no longer include this member as a voter.
+            # A committed configuration change is not applied yet, and may remove this member from
+            # the voters. Restart the election timer instead of campaigning.
             self.become_follower(self.term, NO_MEMBER)
         elif self.config.pre_vote:
             self.become_pre_candidate()
@@ -218,16 +255,18 @@ class RaftCore:
         )
 
     def step_down(self, successor: int, reason: bytes) -> None:
-        """Makes a leader a follower, and tells `successor` to campaign without catching up.
+        """Makes a leader a follower, and tells `successor` to campaign without waiting for it to
+        catch up. This is for a leader that replicates too slowly for a normal leader transfer.
 
-        This member may have the longest log and win again, so it does not campaign for a while. It
+        This member then abstains: it does not campaign for `_ABSTENTION_ELECTION_TIMEOUTS`. It
         still votes, and the abstention expires in case no other member can win.
         """
         if self.leader_state is not None:
             self.send_timeout_now(successor, reason)
             self.events.append(SteppedDown(self.term, StepDownReason.YIELDED, (successor,)))
             self.become_follower(self.term, NO_MEMBER)
-            # Safety: otherwise it could win the next election, with the same problem.
+            # Safety: this member stepped down because it replicates too slowly or not at all. Its
+            # log may be the longest, so it could win again if it campaigned in the next election.
             self._abstention_ticks = _ABSTENTION_ELECTION_TIMEOUTS * self.config.election_ticks
 
     def forget_leader(self) -> None:
@@ -242,17 +281,17 @@ class RaftCore:
             self.shorten_election_timeout()
 
     def shorten_election_timeout(self) -> None:
-        """Shortens the election timeout to a few ticks if no leader is known, and no election has
-        failed since there was one.
+        """Shortens the election timeout to a few ticks if no leader is known, and this member has
+        voted in at most one term since it last knew one.
 
-        This needs pre-vote, which keeps the election from disrupting a leader that the others still
-        have.
+        This needs pre-vote, which keeps the early election from disrupting a leader that the other
+        members still follow.
         """
         if self.leader == NO_MEMBER and self.config.pre_vote and self._leaderless_terms <= 1:
             shortened = self.elapsed_ticks + 1 + self.config.random_ticks(_ELECTION_JITTER_TICKS)
             self.election_timeout_ticks = min(self.election_timeout_ticks, shortened)
 
-    # Messages.
+    # Dispatching received messages.
 
     def step(self, message: Message) -> None:
         """Handles a message from a peer. It never raises: invalid messages are ignored."""
@@ -261,7 +300,9 @@ class RaftCore:
         if message.to != self.id or sender in (self.id, NO_MEMBER):
             return
         if self.divergence is not None:
-            # A report can be lost, and the leader repeats only its heartbeats to a silent member.
+            # This member has stopped taking part in Raft because its log has diverged. It reports
+            # that to the leader in response to heartbeats as well as appends: a report can be lost,
+            # and the leader repeats only its heartbeats to a follower that does not respond.
             if kind in (MessageKind.APPEND, MessageKind.HEARTBEAT):
                 self._report_divergence(message)
             return
@@ -275,7 +316,10 @@ class RaftCore:
             if not self._on_newer_term(message):
                 return
         elif self.is_stale(message):
-            if kind in _VOTE_MESSAGES:  # a removed member may be terms behind, and still needed
+            # A vote message from an earlier term still has a valid commit index. Its sender may be
+            # a removed member that is terms behind, and the only one that knows that the removal is
+            # committed. Until this member learns that, it may be unable to win an election.
+            if kind in _VOTE_MESSAGES:
                 self._learn_commit(message)
             self._reject_stale(message)
             return
@@ -298,7 +342,8 @@ class RaftCore:
         if kind == MessageKind.PRE_VOTE:
             return True
         if kind == MessageKind.PRE_VOTE_REPLY and not message.reject:
-            # The sender says how it would vote in the next term, but is not in that term yet.
+            # A granted pre-vote carries the term in which this member would campaign. The sender
+            # has not entered that term, so the reply is no reason to become a follower in it.
             return True
         if self.leader_state is not None:
             is_transfer = message.sender == self.leader_state.transferee
@@ -344,7 +389,7 @@ class RaftCore:
                 )
             )
 
-    # Roles.
+    # Changing roles.
 
     def become_follower(self, term: int, leader: int) -> None:
         """Becomes a follower of `leader` in `term`. `leader` is `NO_MEMBER` if it is not
@@ -397,10 +442,12 @@ class RaftCore:
         self.election_timeout_ticks = self._draw_election_timeout()
 
     def _draw_election_timeout(self) -> int:
-        """Returns one to two election timeouts in ticks, as in etcd, and more after each failure.
+        """Returns a random timeout in ticks: one to two election timeouts, as in etcd, and a
+        multiple of that after several terms without a leader.
 
-        With pre-vote, a term begins only if a quorum is reachable. So if it yields no leader, the
-        votes probably needed more time. Without pre-vote, a partition would cause a backoff too.
+        With pre-vote, a term begins only if a quorum is reachable. So if a term yields no leader,
+        the votes probably needed more time. Without pre-vote there is no backoff, because a mere
+        partition would trigger it too.
         """
         config = self.config
         ticks = config.election_ticks
@@ -408,12 +455,14 @@ class RaftCore:
             ticks *= max(1, min(self._leaderless_terms, _MAX_ELECTION_BACKOFF))
         return ticks + config.random_ticks(ticks)
 
-    # Votes.
+    # Requesting, counting and granting votes.
 
     def _vote_requests(self, kind: int, term: int, context: bytes) -> list[Message]:
         """Builds a vote request for every other member.
 
-        Learners get one too. Their votes do not count, but see `_learn_commit`.
+        Learners get one too, although `quorum.vote_result` does not count their votes. The request
+        and its reply carry commit indexes, from which either side may learn that a configuration
+        change is committed (`_learn_commit`).
         """
         log = self.log
         return [
@@ -441,7 +490,8 @@ class RaftCore:
         return self.durable_vote == (self.term, self.id)
 
     def _count_vote(self, member: int, granted: bool) -> None:
-        # A granted vote counts, even if the member has rejected another request.
+        # A voter can reply more than once, because requests are repeated or delayed. A rejection of
+        # one request must not cancel the vote that the voter has granted to another.
         self.votes[member] = granted or self.votes.get(member, False)
         outcome = quorum.vote_result(self.conf_state, self.votes)
         if outcome is not VoteResult.PENDING:
@@ -461,18 +511,21 @@ class RaftCore:
         loss) can also exceed. Normally the extra check costs no valid election, because a leader
         has all committed entries (Raft paper, 5.4).
         """
-        # Safety: a voter with another history must not help to elect this member.
+        # Safety: if this log lacks the voter's last committed entry, identified by its index and
+        # epoch ID, the vote must not count. As the leader, this member would lack committed data.
         return not message.reject and self.log.has_epoch(message.commit, message.epoch)
 
     def _on_vote_reply(self, message: Message) -> None:
         self._count_vote(message.sender, self._is_countable_grant(message))
-        # After a split vote only one of the rivals hurries, or they would collide again.
+        # A rejection may come from a rival candidate in a split vote. Only the candidate with the
+        # lower ID retries early, because the votes would be split again if both did.
         if message.reject and self.id < message.sender:
             self.shorten_election_timeout()
         self._learn_commit(message)
 
     def _on_pre_vote_reply(self, message: Message) -> None:
-        # A pre-vote that was granted for this term, not the next, was for an earlier candidacy.
+        # A granted pre-vote carries the term that was requested. Count a grant only if it is for
+        # the next term; any other is a delayed reply to an earlier pre-vote.
         if message.reject or message.term == self.term + 1:
             self._count_vote(message.sender, self._is_countable_grant(message))
         if self.role is not Role.CANDIDATE:
@@ -481,8 +534,18 @@ class RaftCore:
     def _on_vote(self, message: Message) -> None:
         """Grants or rejects a vote request (Raft paper, figure 2, RequestVote rule 2).
 
-        Learners vote too, because they may be voters in a configuration that they have not received
-        yet.
+        Learners vote too, because a learner may have been promoted without knowing it. For example:
+
+        1. Members 1 and 2 are voters, and member 3 is a learner.
+        2. The leader, member 1, proposes to promote member 3. Members 1 and 2 commit and apply the
+           change, but the entry does not reach member 3.
+        3. Member 1 fails. Member 2 now needs two of three votes, so it needs member 3's.
+
+        Member 3 still considers itself a learner, and only a new leader can send it the entry. If
+        it refused to vote, there would be no leader although two of three voters are running.
+
+        A real learner's vote does no harm, because a candidate counts only the votes of the voters
+        in its own configuration.
         """
         granted = self.may_vote_for(message)
         self._report_vote_decision(message, granted)
@@ -526,8 +589,9 @@ class RaftCore:
         if not self.log.commit_to(message.commit):
             return
         if message.kind == MessageKind.PRE_VOTE and message.term - 1 > self.term:
-            # The entry may have been committed in the sender's term. Stop following any leader of
-            # an earlier term, which may lack the entry.
+            # The newly committed entry may have been committed in the sender's term, which is one
+            # below the term of its pre-vote request. Move to that term, so that this member stops
+            # following any leader of an earlier term, which may lack the entry.
             self.become_follower(message.term - 1, NO_MEMBER)
         if self.log.has_unapplied_conf_change():
             if self.role is not Role.FOLLOWER:
@@ -543,8 +607,9 @@ class RaftCore:
     def _on_pre_vote(self, message: Message) -> None:
         granted = self.may_pre_vote_for(message)
         self._report_vote_decision(message, granted)
-        # A grant carries the requested term. A rejection carries this member's own term, which the
-        # sender may not know.
+        # A grant carries the requested term, so that the pre-candidate can match it to its request.
+        # A rejection carries this member's own term, so that a pre-candidate that is behind learns
+        # of that term.
         term = message.term if granted else self.term
         self.messages.append(
             self._vote_reply(MessageKind.PRE_VOTE_REPLY, message.sender, term, granted)
@@ -597,7 +662,9 @@ class RaftCore:
         elif previous > log.commit and not log.matches(previous, term):
             self._reject_append(message, message.index)
         elif not log.has_epoch(previous, epoch):
-            # The term number was used twice. Only the committed entries are known to match.
+            # The local entry at `previous` has the leader's index and term but another epoch ID, so
+            # two leaders have used the same term (after a disk lost data). Comparing terms cannot
+            # find where the logs differ, so have the leader resend from the commit index.
             self._reject_append(message, log.commit)
         elif log.merge(entries):
             last = previous + len(entries)
@@ -705,9 +772,12 @@ class RaftCore:
         )
 
     def _commit_if_present(self, commit: int, message: Message) -> None:
-        """Adopts a commit index from the leader, if this log has that leader's own entry there."""
+        """Advances the commit index to `commit`, if the local entry at that index was appended by
+        the leader that sent `message`, in its current term.
+        """
         log = self.log
-        # Safety: an entry of another history can have the same index and term.
+        # Safety: after a restore or a disk rollback, a different entry can have the same index and
+        # term. Compare the leader's random epoch ID too, or this member could commit that entry.
         if log.term(commit) == message.term and log.has_epoch(commit, message.epoch):
             log.commit_to(commit)
 
@@ -730,10 +800,12 @@ class RaftCore:
             log.commit_to(snapshot.index)
             self._acknowledge(message, snapshot.index)
         elif not log.has_epoch(log.commit, History(snapshot.epochs).epoch_at(log.commit)):
-            # A snapshot may replace only a history that it extends.
+            # The snapshot has another epoch ID at this member's commit index, so it does not
+            # contain the entries committed here. Installing it would silently discard them.
             self._on_conflicting_leader(message)
         elif self.id not in confchange.members(snapshot.conf_state):
-            # No leader sends this: it sends snapshots only to members of its configuration.
+            # Ignore a snapshot whose configuration lacks this member. It is invalid, because a
+            # leader sends snapshots only to the members of its configuration.
             return
         elif log.applied < log.applying:
             self._deferred_snapshot = message
@@ -768,7 +840,9 @@ class RaftCore:
         if self.log.contradicts(message.index, message.term, message.epoch):
             self._on_conflicting_leader(message)
         else:
-            # The APPEND that announces this commit index may be queued behind large entries.
+            # The read index is committed, so adopt it as the commit index now. The read would
+            # otherwise wait for the APPEND that announces it, which may be queued behind large
+            # entries.
             self._commit_if_present(message.index, message)
             self.reads.append(ReadState(message.index, message.context))
 
@@ -818,7 +892,7 @@ class RaftCore:
                 )
             )
 
-    # Progress reports from the node.
+    # Reports from the node about what it has fsynced and applied.
 
     def mark_durable(self, number: int, hard_state: HardState) -> None:
         """Records that every `Ready` up to the sequence number `number` has been fsynced, including
@@ -834,7 +908,8 @@ class RaftCore:
             self.leader_state.on_own_log_durable()
 
     def applied_to(self, index: int) -> None:
-        """Records that the entries up to `index` are applied, and resumes deferred messages.
+        """Records that the entries up to `index` are applied, and handles a received snapshot or a
+        forwarded configuration change that was waiting for that.
 
         Raises LogError if those entries were not returned for applying.
         """
@@ -858,7 +933,7 @@ class RaftCore:
         self.members = confchange.members(conf_state)
         self.is_voter = self.id in conf_state.voters
 
-    # Events, which explain the decisions above and never influence them.
+    # Recording events for the node to log. They explain Raft's decisions and never influence them.
 
     @property
     def _log_end(self) -> LogEnd:
@@ -914,7 +989,7 @@ class RaftCore:
             )
         )
 
-    # Output for the node.
+    # The state and entries that `RawNode` puts into a `Ready`.
 
     @property
     def hard_state(self) -> HardState:
@@ -945,12 +1020,19 @@ _STALE_TERM_REPLY_KINDS: Final[dict[int, int]] = {
 
 
 _ABSTENTION_ELECTION_TIMEOUTS: Final = 5
+"""The number of election timeouts for which a leader does not campaign after `step_down`, so that
+another member can win (decision 0088).
+"""
 
 _MAX_ELECTION_BACKOFF: Final = 4
-"""Gives the votes up to eight election timeouts. On slower hardware, every write would time out."""
+"""The largest factor by which terms without a leader lengthen the election timeout. An election
+then has four to eight election timeouts. On hardware that needs more, every write would time out.
+"""
 
 _ELECTION_JITTER_TICKS: Final = 3
-"""The range, in ticks, of a shortened election timeout."""
+"""A shortened election timeout expires after a random number of ticks from 1 to this, so that the
+members rarely campaign at the same time.
+"""
 
 
 def _is_contiguous(entries: tuple[Entry, ...], message: Message) -> bool:

@@ -120,7 +120,9 @@ class History:
         """
         epochs = self._epochs
         number = len(epochs) - 1
-        while number >= 0:  # replication asks for the last epoch nearly always
+        # Search from the end, because replication nearly always asks for an index in the last
+        # epoch.
+        while number >= 0:
             epoch = epochs[number]
             if epoch.index <= index:
                 return epoch.id

@@ -52,7 +52,8 @@ def _index_violation(log: RaftLog) -> str | None:
     if log.durable_commit > log.commit:
         return "the commit index is below the durable one"
     change = log.committed_conf_index
-    # A snapshot that covers the change advances `applying` too.
+    # Accepting a snapshot also advances `applying`, before any commit index is durable. So a change
+    # at or below `compacted`, which a snapshot may have covered, is exempt from this check.
     if log.durable_commit < change <= log.applying and change > log.compacted:
         return "a configuration change is applied before its commit index is durable"
     return None

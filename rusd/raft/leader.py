@@ -1,4 +1,37 @@
-"""The Raft rules for leaders (paper, figure 2; thesis, 3.10, 4, 6.2 and 6.4)."""
+"""The Raft rules for leaders (paper, figure 2; thesis, 3.10, 4, 6.2 and 6.4).
+
+The problem: a leader must copy its log to followers whose logs it does not know at first, without
+flooding a slow follower. It must decide when an entry is committed. And it may have been replaced
+without knowing it, so it must confirm its leadership before it allows a linearizable read.
+
+The model: the leader keeps a `Progress` for each member. `match` is the index up to which the
+member has fsynced the leader's log, and `next` is the next index to send.
+
+* A follower starts in the state PROBE, with one APPEND at a time, until the leader finds where
+  their logs match. In REPLICATE, the leader pipelines APPEND messages up to the in-flight limits.
+* Entries come from memory. For a lagging follower, the node reads older ones from the WAL. A
+  follower that needs entries which the WAL no longer retains gets a snapshot (state SNAPSHOT).
+* The commit index is the highest `match` that a quorum has reached, provided that the entry there
+  is of this term. The leader's own `match` advances only with its own fsync.
+* A read is confirmed once a quorum is known to have been in this term after the read arrived. If
+  the requester and the leader are not a quorum, that takes a *read round*: a heartbeat to each
+  voter, with a context that the voter echoes (`read_index.py`).
+* Handlers only mark appends and heartbeats as due. `prepare_messages` builds them when the node
+  asks for output, so that many proposals share one message.
+
+Example: member 2 of three voters has won term 5, and member 1 is down. Member 2's log ends at index
+10, and member 3's at index 7, both in term 4.
+
+1. The leader appends entry 11, the EPOCH entry that begins its term. For member 3, it starts with
+   `match` 0 and `next` 11, and sends entry 11 as a probe.
+2. Member 3 lacks the preceding entry 10, and rejects the APPEND with the hint 7. The leader lowers
+   `next` to 8, and sends entries 8 to 11.
+3. Member 3 fsyncs them and acknowledges index 11. Its state becomes REPLICATE, with `match` 11 and
+   `next` 12.
+4. Once the leader has fsynced entry 11 too, the `match` indexes are 0, 11 and 11. Entry 11 is of
+   term 5, so the leader commits it, and with it all earlier entries. An empty APPEND tells member 3
+   the new commit index.
+"""
 
 from __future__ import annotations
 
@@ -89,8 +122,8 @@ class Leader:
         that this leader appends after it.
 
         Entries of earlier terms can be committed only together with one of this term (paper, 5.4.2
-        and 8). If the log has no root epoch yet, this one becomes the root, which identifies the
-        cluster's lineage.
+        and 8). The first epoch after a bootstrap or a restore is marked as the root, whose ID
+        identifies the cluster's lineage (`Epoch.is_root`).
         """
         log = self.log
         is_root = not log.history.position(log.last_index).incarnation
@@ -110,7 +143,7 @@ class Leader:
             self.diverged.pop(member, None)
         self._peers = [pair for pair in sorted(self.progress.items()) if pair[0] != core.id]
 
-    # Time.
+    # Ticks and CheckQuorum.
 
     def tick(self) -> None:
         """Advances the clock: schedules heartbeats, and runs CheckQuorum once per election
@@ -173,7 +206,7 @@ class Leader:
             progress.recent_active = False
         return quorum.vote_result(self.core.conf_state, active) is VoteResult.WON
 
-    # Messages.
+    # Handling messages from followers.
 
     def step(self, message: Message) -> None:
         """Handles a reply of the current term, or a request that a follower has forwarded."""
@@ -237,7 +270,8 @@ class Leader:
         ):
             self._appends_due = True
         if has_advanced:
-            # An acknowledgement of committed entries cannot advance the commit index.
+            # Skip the quorum calculation if the acknowledged entries are already committed, because
+            # such an acknowledgement cannot advance the commit index.
             if message.index > log.commit:
                 self.maybe_commit()
             if message.sender == self.transferee:
@@ -254,8 +288,9 @@ class Leader:
         progress.recent_active = True
         progress.last_response_tick = self._ticks
         if message.context:
-            # Read rounds are too frequent to drive retransmission: each would repeat a probe, or
-            # exceed the in-flight limits.
+            # A reply with a context belongs to a heartbeat that was sent to confirm reads. Such
+            # replies are too frequent to trigger retransmission as the periodic ones do below: each
+            # would repeat a probe, or let another APPEND exceed the in-flight limits.
             self.reads.record_echo(message.sender, message.context)
             self._release_confirmed_reads()
             return
@@ -266,7 +301,9 @@ class Leader:
             self.diverged.pop(message.sender, None)
         progress.record_received(message.index)
         if progress.inflights.is_full:
-            # A follower with a stalled disk keeps getting entries, at the pace of the heartbeats.
+            # A follower whose disk is stalled acknowledges nothing, so its in-flight window stays
+            # full. Free the oldest message if the follower has received it, so that entries keep
+            # flowing at the pace of the heartbeats.
             progress.inflights.free_one(message.index)
         progress.unapplied.free_to(message.hint)
         if progress.match < self.log.last_index or self._step_down_commit:
@@ -326,7 +363,8 @@ class Leader:
         another term are dropped, because the follower may have proposed their requests again.
 
         A follower may apply a committed configuration change before the leader does, and propose
-        the next. That one is deferred, as if the network had delayed it.
+        the next change. The leader allows only one unapplied change, so it defers the new one until
+        `on_applied`, as if the network had delayed the message.
         """
         if message.term != self.core.term:
             return
@@ -348,12 +386,12 @@ class Leader:
             self._deferred_conf_change = None
             self.core.step(message)
 
-    # Sending.
+    # Sending entries, snapshots and heartbeats.
 
     def prepare_messages(self) -> None:
         """Adds the heartbeats and APPEND messages that are due to the core's outgoing messages.
 
-        It is called as late as possible, so that all new entries reach each follower in one
+        `RawNode` calls this as late as possible, so that all new entries reach each follower in one
         message.
         """
         if self._heartbeat_due:
@@ -407,7 +445,9 @@ class Leader:
         if start > self.log.last_index or progress.is_paused:
             return ()
         if progress.state is ProgressState.PROBE and progress.needs_empty_append:
-            return ()  # on a slow link, the previous probe's entries are still in flight
+            # Repeat a probe without entries. On a slow link, the previous probe's entries may still
+            # be in flight, and a second copy would only add to the delay.
+            return ()
         if start <= self.log.compacted:
             return self._take_loaded(member, progress)
         return self.log.slice(start, self.core.config.max_message_bytes)
@@ -431,8 +471,9 @@ class Leader:
         return tuple(entries)
 
     def report_loaded(self, member: int, entries: Sequence[Entry]) -> None:
-        """Accepts entries that the node has read from the WAL for a follower. They are committed,
-        so it does no harm if an earlier term has requested them.
+        """Accepts entries that the node has read from the WAL for a follower. The entries are
+        committed, so they are valid even if this member requested them as the leader of an earlier
+        term.
         """
         progress = self.progress.get(member)
         if progress is not None:
@@ -446,14 +487,15 @@ class Leader:
         return (
             progress.needs_empty_append
             or progress.state is ProgressState.PROBE
-            # A leader that removes itself must learn who knows that the change is committed.
+            # A leader that removes itself steps down only once a quorum knows that the change is
+            # committed, so it needs the commit index that each acknowledgement carries.
             or progress.commit < self.last_conf_index
             or progress.commit < self._step_down_commit
         )
 
     def _send_snapshot(self, member: int, progress: Progress) -> None:
-        """Sends a snapshot to a follower that needs released entries, if it is responsive (thesis,
-        5).
+        """Sends a snapshot to a follower that needs entries which the WAL no longer retains
+        (thesis, 5). Does nothing unless the follower has responded recently.
         """
         if not progress.recent_active:
             return
@@ -484,7 +526,8 @@ class Leader:
     def _send_heartbeats(self) -> None:
         self._heartbeat_due = False
         self._heartbeat_elapsed = 0
-        self._read_round_due = True  # the last one may have been lost
+        # Also repeat the heartbeats that confirm waiting reads, in case the last ones were lost.
+        self._read_round_due = True
         for member, progress in self._peers:
             self._send_heartbeat(member, progress, b"")
 
@@ -521,7 +564,9 @@ class Leader:
             progress.become_probe()
 
     def report_snapshot_sent(self, member: int) -> None:
-        """Records that a transfer only waits for the follower to open the snapshot."""
+        """Records that all of a snapshot's data is sent, and that the follower may be silent while
+        it opens the snapshot. CheckQuorum counts the follower as active meanwhile.
+        """
         progress = self.progress.get(member)
         if progress is not None and progress.state is ProgressState.SNAPSHOT:
             progress.is_opening_snapshot = True
@@ -536,11 +581,11 @@ class Leader:
         if not ok:
             progress.pending_snapshot = 0
         progress.become_probe()
-        # Pause until the follower acknowledges the snapshot or, if it did not receive it, responds
-        # to a heartbeat.
+        # Send no APPEND until the follower acknowledges the snapshot or responds to a heartbeat.
+        # Marking a probe as outstanding pauses replication until one of the two arrives.
         progress.probe_sent = True
 
-    # Commitment.
+    # Advancing the commit index.
 
     def on_own_log_durable(self) -> None:
         """Counts the leader's own fsynced entries towards the quorum (thesis, 10.2.1)."""
@@ -573,22 +618,26 @@ class Leader:
         """
         return self.log.term(index) == self.term
 
-    # Reads.
+    # Linearizable reads (ReadIndex).
 
     def read_index(self, member: int, term: int, context: bytes) -> None:
         """Handles a ReadIndex request that `member`, which may be the leader itself, made while it
         was in `term` (thesis, 6.4; decision 0087).
 
-        A quorum must have been in this term after the read arrived. The request proves that for
-        its sender, so heartbeats are needed only if the sender and the leader are not a quorum.
+        To rule out a newer leader, a quorum must have been in this leader's term after the read
+        arrived. A request of this term proves that for its sender, so heartbeats are needed only if
+        the sender and the leader are not a quorum.
         """
         has_room = len(self.reads) + len(self._early_reads) < _MAX_WAITING_READS
         if self.log.term(self.log.commit) != self.term:
-            # Earlier leaders may have committed more than this one knows of.
+            # Until this leader commits an entry of its own term, its commit index may be below what
+            # earlier leaders committed, and the read could be stale. Hold the read until then.
             if has_room:
                 self._early_reads.append((member, term, context))
         elif self.is_confirmed_by(member, term):
-            # The request may have been sent before the waiting reads arrived, so it confirms none.
+            # The requester and the leader are a quorum, so respond at once. Reads that wait in
+            # `self.reads` stay there: this request may have been sent before they arrived, so it
+            # does not prove that this member was still the leader when they did.
             self._release_read(member, self.log.commit, context)
         elif has_room:
             self.reads.add(self.log.commit, member, context)
@@ -599,11 +648,13 @@ class Leader:
         """Returns whether a request that `member` sent in `term` alone shows that no later
         leader had been elected by then.
         """
-        # Safety: a member that is in another term may have elected another leader.
+        # Safety: a member that is in another term may have elected another leader, so its request
+        # does not confirm this one's leadership.
         return term == self.term and self._is_quorum_with(member)
 
     def _is_quorum_with(self, member: int) -> bool:
-        # Safety: without a quorum, another leader may have committed writes.
+        # Safety: unless this leader and `member` are a quorum, the other voters may have elected a
+        # new leader and committed writes that a read confirmed here would miss.
         return quorum.is_quorum(self.core.conf_state, {self.core.id, member})
 
     def _retry_early_reads(self) -> None:
@@ -668,13 +719,13 @@ class Leader:
     def _on_transfer_leader(self, message: Message) -> None:
         self.transfer(int.from_bytes(message.context, "big"))
 
-    # Membership.
+    # Configuration changes.
 
     def on_conf_change(self) -> None:
         """Updates the leader's state after a configuration change was applied."""
         core = self.core
-        # New members are probed with the last entry. They count as active at first, so that they
-        # have time to respond.
+        # The first APPEND to a new member carries the last entry, as a probe. New members count as
+        # active at first, or CheckQuorum could depose this leader before they had time to respond.
         self._update_progress_map(max(1, self.log.last_index), recent_active=True)
         self._appends_due = True
         if self.transferee not in core.conf_state.voters:
@@ -689,8 +740,9 @@ class Leader:
         """Makes a removed or demoted leader step down, once a quorum knows that the change is
         committed (Raft thesis, 4.2.2).
 
-        Until then the others might need this member's vote, which it would deny to a shorter log.
-        On stepping down, it tells the voter with the longest log to campaign immediately.
+        Until then the remaining voters may use the old configuration and need this member's vote,
+        which it would deny to a candidate with a shorter log. On stepping down, this member tells
+        the voter with the longest log to campaign immediately.
         """
         core = self.core
         progress = self.progress

@@ -6,6 +6,9 @@ Invariants:
     persisted <= persisting <= last_index
     compacted <= persisted, except while a snapshot is being installed
 
+Entries up to `compacted` have left memory. Those after `released` are still *retained* in the WAL,
+from which a lagging follower can get them. A follower that needs a released entry gets a snapshot.
+
 Committed entries may be applied before the local fsync. They are durable on a quorum, so a slow
 disk on this member need not delay anyone. After a crash the state machine may then be ahead of the
 WAL, as it is after a snapshot.
@@ -74,8 +77,9 @@ class RaftLog:
         self.compacted_term = snapshot.term
         """The term of the entry at `compacted`."""
         if entries and entries[0].index <= snapshot.index:
-            # Entries from before the snapshot are kept for lagging followers. The first one serves
-            # only as the compaction marker.
+            # Entries from before the snapshot are kept for lagging followers. An APPEND needs the
+            # index and term of the entry before the ones it carries, so the first entry is used
+            # only for that purpose, and counts as compacted.
             first = entries.pop(0)
             self.compacted = first.index
             self.compacted_term = first.term
@@ -84,7 +88,9 @@ class RaftLog:
         for lagging followers. It never decreases.
         """
         self._retained_terms: deque[_RetainedTerm] = deque()
-        """The terms that end in `[released, compacted)`."""
+        """The last index of each term that ends in `[released, compacted)`, oldest first. With
+        these, `term` finds the term of a retained entry without reading the WAL.
+        """
         self._entries = entries
         """The entries from `compacted + 1` to `last_index`, without gaps. Their terms never
         decrease.
@@ -189,7 +195,8 @@ class RaftLog:
         """
         if index > self.commit:
             return term < self.term(self.commit)
-        # Safety: an entry of another history can have the same index and term.
+        # Safety: after a restore or a disk rollback, a different entry can have the same index and
+        # term. Only the random ID of the leader's epoch tells the two entries apart.
         if not self.has_epoch(index, epoch):
             return True
         if index < self.compacted:
@@ -327,7 +334,7 @@ class RaftLog:
             write.index = 0
         self.snapshot = snapshot
 
-    # Persisting.
+    # Tracking writes to the WAL.
 
     def take_unwritten(self, number: int) -> tuple[Entry, ...]:
         """Returns the entries that have not been handed out for writing to the WAL, and records
@@ -427,7 +434,9 @@ class RaftLog:
         self.compacted = index
 
     def release(self, index: int) -> None:
-        """Stops retaining the compacted entries up to `index`."""
+        """Records that followers can no longer get the compacted entries up to `index` from the
+        WAL.
+        """
         self.released = max(self.released, min(index, self.compacted))
         while self._retained_terms and self._retained_terms[0].last_index < self.released:
             self._retained_terms.popleft()

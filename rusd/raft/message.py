@@ -295,6 +295,9 @@ MAX_MESSAGE_ENTRIES: Final = 2048
 
 
 MAX_INFLIGHT_BYTES: Final = 32 << 20
+"""The default of `RaftConfig.max_inflight_bytes`. It is half of `max_queued_bulk_bytes`, the size
+of the peer transport's send queue.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -320,7 +323,10 @@ class RaftConfig:
     """
     max_inflight_messages: int = 8192
     max_inflight_bytes: int = MAX_INFLIGHT_BYTES
-    """With one more entry, it must fit the transport's queue, or a slow link drops messages."""
+    """The maximum total size of the unacknowledged entries sent to one follower. The last APPEND
+    may overshoot it. The total must fit into the peer transport's send queue, or a slow link would
+    drop messages.
+    """
     max_uncommitted_bytes: int = 512 << 20
     """The maximum size of the uncommitted proposals in the leader's log. Further ones are
     dropped.

@@ -15,7 +15,9 @@ class ProgressState(Enum):
     REPLICATE = 1
     """The logs match, so the leader pipelines new entries up to the in-flight limits."""
     SNAPSHOT = 2
-    """The follower needs released entries, so the leader sends a snapshot and no entries."""
+    """The follower needs entries that the WAL no longer retains, so the leader sends a snapshot and
+    no entries.
+    """
 
 
 class _InflightAppend:
@@ -59,7 +61,9 @@ class Inflights:
             self.bytes -= messages.popleft().size
 
     def free_one(self, received: int) -> None:
-        """Removes the oldest message if the follower has it, having `received` up to that index."""
+        """Removes the oldest message if its entries are all at or below `received`, the last index
+        that the follower has received but perhaps not fsynced.
+        """
         if self._messages and self._messages[0].last_index <= received:
             self.bytes -= self._messages.popleft().size
 
@@ -111,16 +115,18 @@ class Progress:
     pending_snapshot: int = 0
     """The index of the snapshot being sent. It is 0 unless the state is SNAPSHOT."""
     is_opening_snapshot: bool = False
-    """Whether all of that snapshot is sent. The follower is then silent for about ten fsyncs, while
-    RocksDB opens it. CheckQuorum waits for that, because a new term would void the snapshot.
+    """Whether all data of the pending snapshot is sent. The follower is then silent for about ten
+    fsyncs, while RocksDB opens the snapshot. CheckQuorum counts the follower as active meanwhile,
+    because a new term would void the snapshot.
     """
     is_loading: bool = False
     """Whether the node is reading entries for the follower from the WAL."""
     loaded: deque[Entry] = field(default_factory=deque)
     """The contiguous entries that were read from the WAL, and are not sent yet."""
     unapplied: Inflights = field(init=False)
-    """The messages with such entries that the follower has not applied. It can fsync them faster
-    than it applies them, and would otherwise take the whole WAL into its memory.
+    """The APPEND messages whose entries were read from the WAL, and which the follower has not
+    applied yet. They are limited because a follower can fsync entries faster than it applies them,
+    and would otherwise take the leader's whole WAL into its memory.
     """
 
     def __post_init__(self) -> None:
@@ -146,8 +152,10 @@ class Progress:
             self.inflights.add(last, size)
 
     def become_probe(self) -> None:
-        """Switches to PROBE, resuming after `match`, `received` or the sent snapshot: later
-        entries may be lost. `match` is 0 for a follower that has fsynced nothing in this term.
+        """Switches to PROBE, and resumes after the highest of `match`, `received` and the sent
+        snapshot's index, because messages with later entries may have been lost.
+
+        `match` alone would not do: it is 0 for a follower that has fsynced nothing in this term.
         """
         after = max(self.match, self.received, self.pending_snapshot)
         self._reset_state(ProgressState.PROBE)
@@ -218,9 +226,10 @@ class Progress:
         if self.state is ProgressState.SNAPSHOT or index != self.next - 1:
             return False
         if index == self.match:
-            # Keep `match` until the follower has responded to a heartbeat. The heartbeat shows it
-            # what it had acknowledged, so a follower that must not lose entries detects its
-            # divergence and stops.
+            # The follower has rejected an entry that it acknowledged earlier, so it has lost
+            # entries. Keep `match` until it has responded to a heartbeat. A heartbeat's commit
+            # index is capped at `match`, so resetting `match` now would hide the loss from the
+            # follower, which must stop if it has lost committed entries.
             self.has_lost_entries = True
             return False
         self.next = max(min(index, hint + 1), self.match + 1)

@@ -49,7 +49,7 @@ class RawNode:
         self._inflight_writes: deque[_InflightReady] = deque()
         self._emitted_hard_state = self._durable_hard_state = self._core.hard_state
 
-    # Input.
+    # Input to the core: ticks, messages, requests and reports.
 
     def tick(self) -> None:
         """Advances the logical clock by one tick."""
@@ -96,8 +96,9 @@ class RawNode:
         self._core.transfer_leader(to, reason)
 
     def step_down(self, successor: int, reason: bytes = b"") -> None:
-        """Gives up the leadership at once, in favour of a voter that cannot catch up, and abstains
-        from campaigning for five election timeouts. Does nothing unless this is the leader.
+        """Gives up the leadership at once, and tells `successor` to campaign without waiting for it
+        to catch up. This member then does not campaign for five election timeouts. Does nothing
+        unless this member is the leader.
         """
         self._core.step_down(successor, reason)
 
@@ -127,7 +128,9 @@ class RawNode:
             self._core.leader_state.report_unreachable(member)
 
     def report_snapshot_sent(self, member: int) -> None:
-        """Reports that a whole snapshot is sent. `member` may be silent while it opens it."""
+        """Reports that all of a snapshot's data is sent to `member`, which may then be silent while
+        it opens the snapshot.
+        """
         if self._core.leader_state is not None:
             self._core.leader_state.report_snapshot_sent(member)
 
@@ -138,7 +141,7 @@ class RawNode:
         if self._core.leader_state is not None:
             self._core.leader_state.report_snapshot(member, ok)
 
-    # Output.
+    # Output of the core, and reports that the node has processed it.
 
     def has_ready(self) -> bool:
         """Returns whether `ready` has any work to return."""
@@ -255,17 +258,22 @@ class RawNode:
         self._core.log.compact(index)
 
     def release(self, index: int) -> None:
-        """Gives up the compacted entries up to `index`. A snapshot then takes their place."""
+        """Reports that followers can no longer get the compacted entries up to `index` from the
+        WAL. A follower that needs one of them gets a snapshot instead.
+        """
         self._core.log.release(index)
 
     def take_load_requests(self) -> tuple[tuple[int, int], ...]:
-        """Returns the followers that have come to need retained entries, each with the first index.
-        Every request needs a call of `report_loaded`.
+        """Returns the new requests to read entries from the WAL. Each is the ID of a lagging
+        follower and the first index that it needs. The node must call `report_loaded` for every
+        request.
         """
         return _drain(self._core.load_requests)
 
     def report_loaded(self, member: int, entries: Sequence[Entry]) -> None:
-        """Provides any number of committed entries from a requested index on."""
+        """Provides the committed entries that the node has read from the WAL for `member`. They
+        start at the index from `take_load_requests`, and there may be any number of them.
+        """
         if self._core.leader_state is not None:
             self._core.leader_state.report_loaded(member, entries)
 
