@@ -300,9 +300,10 @@ class RaftCore:
         if message.to != self.id or sender in (self.id, NO_MEMBER):
             return
         if self.divergence is not None:
-            # This member has stopped taking part in Raft because its log has diverged. It reports
-            # that to the leader in response to heartbeats as well as appends: a report can be lost,
-            # and the leader repeats only its heartbeats to a follower that does not respond.
+            # This member has stopped taking part in Raft, because its log has lost entries or
+            # conflicts with the cluster's. It reports that in response to heartbeats as well as
+            # appends: a report can be lost, and the leader repeats only its heartbeats to a
+            # follower that does not respond.
             if kind in (MessageKind.APPEND, MessageKind.HEARTBEAT):
                 self._report_divergence(message)
             return
@@ -511,8 +512,9 @@ class RaftCore:
         loss) can also exceed. Normally the extra check costs no valid election, because a leader
         has all committed entries (Raft paper, 5.4).
         """
-        # Safety: if this log lacks the voter's last committed entry, identified by its index and
-        # epoch ID, the vote must not count. As the leader, this member would lack committed data.
+        # Safety: the vote counts only if this log has the voter's last committed entry, identified
+        # by its index and its leader's random epoch ID. Otherwise this member could become the
+        # leader without data that the voter has committed.
         return not message.reject and self.log.has_epoch(message.commit, message.epoch)
 
     def _on_vote_reply(self, message: Message) -> None:
@@ -589,9 +591,10 @@ class RaftCore:
         if not self.log.commit_to(message.commit):
             return
         if message.kind == MessageKind.PRE_VOTE and message.term - 1 > self.term:
-            # The newly committed entry may have been committed in the sender's term, which is one
-            # below the term of its pre-vote request. Move to that term, so that this member stops
-            # following any leader of an earlier term, which may lack the entry.
+            # The entry that this member has just learned to be committed may have been committed in
+            # the sender's term, which is one below the term of its pre-vote request. Move to that
+            # term, so that this member stops following any leader of an earlier term, which may
+            # lack the entry.
             self.become_follower(message.term - 1, NO_MEMBER)
         if self.log.has_unapplied_conf_change():
             if self.role is not Role.FOLLOWER:
@@ -662,9 +665,10 @@ class RaftCore:
         elif previous > log.commit and not log.matches(previous, term):
             self._reject_append(message, message.index)
         elif not log.has_epoch(previous, epoch):
-            # The local entry at `previous` has the leader's index and term but another epoch ID, so
-            # two leaders have used the same term (after a disk lost data). Comparing terms cannot
-            # find where the logs differ, so have the leader resend from the commit index.
+            # The local entry at `previous` has the expected index and term, but not the epoch ID (a
+            # random ID that each leader chooses). So two leaders have used the same term, after a
+            # disk lost data. Comparing terms cannot find where the logs differ, so have the leader
+            # resend everything after this member's commit index.
             self._reject_append(message, log.commit)
         elif log.merge(entries):
             last = previous + len(entries)
@@ -800,8 +804,9 @@ class RaftCore:
             log.commit_to(snapshot.index)
             self._acknowledge(message, snapshot.index)
         elif not log.has_epoch(log.commit, History(snapshot.epochs).epoch_at(log.commit)):
-            # The snapshot has another epoch ID at this member's commit index, so it does not
-            # contain the entries committed here. Installing it would silently discard them.
+            # The snapshot's entry at this member's commit index came from another leader (its
+            # random epoch ID differs), so the snapshot lacks entries that are committed here.
+            # Installing it would silently discard them, so report a conflict instead.
             self._on_conflicting_leader(message)
         elif self.id not in confchange.members(snapshot.conf_state):
             # Ignore a snapshot whose configuration lacks this member. It is invalid, because a

@@ -120,8 +120,8 @@ class History:
         """
         epochs = self._epochs
         number = len(epochs) - 1
-        # Search from the end, because replication nearly always asks for an index in the last
-        # epoch.
+        # Search from the newest epoch, because replication nearly always asks about an entry that
+        # the current leader has appended.
         while number >= 0:
             epoch = epochs[number]
             if epoch.index <= index:

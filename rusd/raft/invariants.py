@@ -52,8 +52,9 @@ def _index_violation(log: RaftLog) -> str | None:
     if log.durable_commit > log.commit:
         return "the commit index is below the durable one"
     change = log.committed_conf_index
-    # Accepting a snapshot also advances `applying`, before any commit index is durable. So a change
-    # at or below `compacted`, which a snapshot may have covered, is exempt from this check.
+    # A configuration change may be applied only once a commit index that covers it is fsynced. A
+    # change that arrives within a snapshot is exempt, because accepting the snapshot advances
+    # `applying` before any fsync. Such a change is at or below `compacted`.
     if log.durable_commit < change <= log.applying and change > log.compacted:
         return "a configuration change is applied before its commit index is durable"
     return None

@@ -445,8 +445,8 @@ class Leader:
         if start > self.log.last_index or progress.is_paused:
             return ()
         if progress.state is ProgressState.PROBE and progress.needs_empty_append:
-            # Repeat a probe without entries. On a slow link, the previous probe's entries may still
-            # be in flight, and a second copy would only add to the delay.
+            # When a probe is repeated, leave out its entries. On a slow link, the previous probe's
+            # entries may still be in flight, and a second copy would only add to the delay.
             return ()
         if start <= self.log.compacted:
             return self._take_loaded(member, progress)
@@ -635,9 +635,9 @@ class Leader:
             if has_room:
                 self._early_reads.append((member, term, context))
         elif self.is_confirmed_by(member, term):
-            # The requester and the leader are a quorum, so respond at once. Reads that wait in
-            # `self.reads` stay there: this request may have been sent before they arrived, so it
-            # does not prove that this member was still the leader when they did.
+            # The requester and the leader are a quorum, so respond at once. This request does not
+            # confirm the other reads, which wait in `self.reads`: it may have been sent before they
+            # arrived, so it does not prove that this member was still the leader when they did.
             self._release_read(member, self.log.commit, context)
         elif has_room:
             self.reads.add(self.log.commit, member, context)

@@ -77,9 +77,9 @@ class RaftLog:
         self.compacted_term = snapshot.term
         """The term of the entry at `compacted`."""
         if entries and entries[0].index <= snapshot.index:
-            # Entries from before the snapshot are kept for lagging followers. An APPEND needs the
-            # index and term of the entry before the ones it carries, so the first entry is used
-            # only for that purpose, and counts as compacted.
+            # Entries from before the snapshot are kept for lagging followers. An APPEND names the
+            # index and term of the entry before the ones that it carries. So the first entry cannot
+            # be sent itself: it only supplies that index and term, and counts as compacted.
             first = entries.pop(0)
             self.compacted = first.index
             self.compacted_term = first.term
