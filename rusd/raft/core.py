@@ -200,7 +200,8 @@ class RaftCore:
     @property
     def is_leader_silent(self) -> bool:
         """Whether this follower has not heard from a leader for two election timeouts."""
-        return self.role is Role.FOLLOWER and self.elapsed_ticks >= 2 * self.config.election_ticks
+        limit_ticks = _SILENT_LEADER_ELECTION_TIMEOUTS * self.config.election_ticks
+        return self.role is Role.FOLLOWER and self.elapsed_ticks >= limit_ticks
 
     # Ticks, and starting elections.
 
@@ -1023,6 +1024,11 @@ _STALE_TERM_REPLY_KINDS: Final[dict[int, int]] = {
     MessageKind.PRE_VOTE: MessageKind.PRE_VOTE_REPLY,
 }
 
+
+_SILENT_LEADER_ELECTION_TIMEOUTS: Final = 2
+"""The number of election timeouts after which a follower considers its leader silent. It is the
+upper bound of the randomized timeout, so a voter's own election timer has expired by then.
+"""
 
 _ABSTENTION_ELECTION_TIMEOUTS: Final = 5
 """The number of election timeouts for which a leader does not campaign after `step_down`, so that
