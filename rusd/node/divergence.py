@@ -44,7 +44,8 @@ def report_divergence(
         proposer.fail_all(DivergedError)
         reads.fail_all(DivergedError)
         try:
-            # Safety: otherwise a restart would serve the diverged data again.
+            # Safety: record the divergence in a marker file that startup reads. Without the file, a
+            # restarted member would serve its diverged data to clients again.
             write_divergence(data_dir, divergence)
         except OSError as error:
             log.warn("failed to record the divergence; a restart will forget it", error=error)

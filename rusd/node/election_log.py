@@ -12,7 +12,9 @@ _MAX_RECENT_ELECTIONS: Final = 20
 
 
 class ElectionLog:
-    """The last 20 elections since startup. Only its winner knows that one was a leader transfer."""
+    """The last 20 elections since startup. Only the winner of an election knows whether it was a
+    leader transfer.
+    """
 
     def __init__(self, replica: Replica, peers: PeerTransport, time: Callable[[], float]) -> None:
         self._time = time
@@ -32,7 +34,9 @@ class ElectionLog:
         self._leader = raw.leader
         is_winner = raw.leader == raw.id
         if not previous and not is_winner:
-            return  # a member that has just started cannot tell when that election was
+            # This is the first leader that this member sees after starting. That leader may have
+            # been elected long ago, so there is no election time to record.
+            return
         election = Election(
             time=int(self._time()), term=raw.term, leader=raw.leader, previous=previous
         )

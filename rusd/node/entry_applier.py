@@ -85,7 +85,7 @@ class EntryApplier:
         self.apply_durations = Histogram(_APPLY_DURATION_BUCKETS_S)
         """Seconds taken to apply each entry that this member proposed."""
         self.write_latency = Histogram(REQUEST_LATENCY_BUCKETS_S)
-        """Seconds from the arrival of each entry's oldest request until the entry was applied."""
+        """Seconds from each entry's `ProposedBatch.arrived_at` until the entry was applied."""
         self.slow_applies = 0
         """The number of this member's entries that exceeded `ProposalLimits.slow_apply_s`."""
 
@@ -109,13 +109,16 @@ class EntryApplier:
         persisted = self._raw.persisted_index
         keyspace = self._applier.keyspace
         if entry.index > persisted:
-            # The backend gets ahead of the WAL. Recovery accepts that only with this record.
+            # The entry is committed, but not yet fsynced to this member's WAL. Record how far the
+            # WAL is durable, or after a crash recovery would take a backend that is ahead of the
+            # WAL for data loss.
             keyspace.set_durable_log_position(DurableLogPosition(persisted, entry.term))
         elif keyspace.durable_log_position is not None:
             keyspace.set_durable_log_position(None)
         if entry.kind == EntryKind.EPOCH:
             keyspace.set_state_row(*epoch_row(decode_epoch(entry.index, data)))
-            data = b""  # it has no requests
+            # An EPOCH entry only marks the start of a leader's term, so apply it as an empty batch.
+            data = b""
             for callback in self.on_epoch:
                 callback()
         batch = self._pending.current_batch

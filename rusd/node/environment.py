@@ -39,8 +39,9 @@ _THREAD_WAKEUP_S: Final = 0.0002
 
 def _put_and_yield(queue: SimpleQueue[Any], item: Any) -> None:
     queue.put(item)
-    # Compiled modules hold the GIL for as long as they run, which would delay the thread by about
-    # 0.5 ms. So release the GIL until the thread has taken the item.
+    # The thread that waits on the queue needs the GIL, which compiled modules hold for as long as
+    # they run. That would delay the thread by about 0.5 ms, so release the GIL with `sleep(0)`
+    # until the thread has taken the item.
     until = clocks.monotonic() + _THREAD_WAKEUP_S
     while not queue.empty() and clocks.monotonic() < until:
         clocks.sleep(0)
@@ -48,15 +49,18 @@ def _put_and_yield(queue: SimpleQueue[Any], item: Any) -> None:
 
 def configure_grpc() -> None:
     """Sets grpcio's options for a member's process. Call it before importing grpcio."""
-    os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # its lines would break the JSON log
+    # Silence grpcio, whose plain-text log lines would break the member's JSON log.
+    os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     # uvloop forks to start a worker. grpcio's fork handlers would start threads in the child, which
     # abort it once their descriptors are closed (https://github.com/grpc/grpc/issues/43055).
     os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 
 
 async def _look_up_endpoint(endpoint: str, options: Options) -> list[str]:
-    """Returns the `ip:port` addresses of an endpoint. Raises OSError. gRPC's own lookup would
-    start again with each channel, and so never finish in time while a name server is down.
+    """Returns the `ip:port` addresses of an endpoint. Raises OSError.
+
+    gRPC's own DNS lookup would start again with each channel, and so never finish in time while a
+    name server is down.
     """
     from rusd.client.dialing import split_target
 
@@ -71,7 +75,7 @@ async def _look_up_endpoint(endpoint: str, options: Options) -> list[str]:
 
 
 def _connect_client(options: Options) -> Any:
-    # Imported here, because only a member that joins needs grpcio.
+    # The client is imported late, so that only a member that joins a cluster loads grpcio.
     configure_grpc()
     from rusd.client.connection import SingleConnection
 
@@ -79,13 +83,16 @@ def _connect_client(options: Options) -> Any:
 
 
 async def _open_channel(endpoint: str, options: Options) -> "GrpcChannel":
-    # Imported here, because only a standby needs grpcio.
+    # The client is imported late, so that only a member that connects to another cluster, as a
+    # standby does, loads grpcio.
     configure_grpc()
     from rusd.client.asyncio_runtime import AsyncioRuntime
     from rusd.client.dialing import channel_arguments
 
     addresses = await _look_up_endpoint(endpoint, options)
-    thread = ThreadPoolExecutor(1, "dial")  # the disk may need those of the loop's executor
+    # Build the arguments on a thread of their own. If that blocks, it must not occupy a thread of
+    # the event loop's default executor, which disk I/O may need.
+    thread = ThreadPoolExecutor(1, "dial")
     arguments = thread.submit(channel_arguments, endpoint, options, *addresses)
     thread.shutdown(wait=False)
     return AsyncioRuntime().channel(*await asyncio.wrap_future(arguments))
@@ -117,7 +124,9 @@ class Environment:
     run_queue_time: Callable[[], float | None] = syscalls.run_queue_time
     """How long the calling thread has waited for a CPU, or None if that is unknown."""
     count_sleeps: Callable[[], int] | None = frequent_syscalls.count_sleeps
-    """How often the calling thread has slept in the kernel. None if `now` never runs without it."""
+    """Returns how often the calling thread has slept in the kernel, which tells a read that waited
+    for the disk from one that was slow for another reason. None disables that check.
+    """
     sleep: Callable[[float], None] = clocks.sleep
     """Blocks the calling thread. Never call it on the event loop."""
     has_tick_timer: bool = True
@@ -132,7 +141,7 @@ class Environment:
     write_synced: Callable[[int, bytes, int], None] = frequent_syscalls.write_synced
     """Writes to a file like `write`, and returns once the data is durable."""
     open_engine: Callable[..., Engine] = Engine
-    """Opens the member's database, whose file sizes differ between runs."""
+    """Opens the member's database. It is replaceable because its file sizes differ between runs."""
     delay_read: Callable[[], None] | None = None
     """Blocks after each read of values, as a slow disk would. RocksDB's caches count as empty."""
     move_to_quarantine: Callable[[Path, str, float], Path] = quarantine.move_to_quarantine

@@ -46,7 +46,8 @@ def is_corruption(error: Exception) -> bool:
 
 def advice_fields(error: Exception) -> dict[str, str]:
     """Returns `{"advice": ...}` for the log line about a fatal error, if its cause is corruption, a
-    full disk or the image's choice of user. Returns an empty dict for other errors.
+    full disk, or file permissions that do not suit the container image's user. Returns an empty
+    dict for other errors.
     """
     if is_corruption(error):
         return {"advice": CORRUPTION_ADVICE}

@@ -37,7 +37,9 @@ async def call_leader(
         raise
     finally:
         replica.on_leader_change.remove(cancel)
-        del scope, cancel  # they refer to the task, whose cancellation refers to this frame
+        # Break a reference cycle: these variables refer to the task, and the traceback of the
+        # task's cancellation refers to this frame.
+        del scope, cancel
 
 
 def _cancel_if_replaced(replica: Replica, leader: int, scope: asyncio.Timeout) -> None:

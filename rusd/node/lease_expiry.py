@@ -139,7 +139,10 @@ class LeaseExpirer:
 
     def checkpoint_before_transfer(self) -> list[Lease]:
         """On the leader, checkpoints and returns the leases that expire first, so that the next
-        leader continues their countdowns. It proposes one request, because writes wait for all.
+        leader continues their countdowns.
+
+        It proposes only as many as fit into one request, because client writes would have to wait
+        behind every further request.
         """
         if not self._is_expiring:
             return []
@@ -149,7 +152,7 @@ class LeaseExpirer:
 
     async def prepare_transfer(self) -> None:
         """Calls `checkpoint_before_transfer`, and waits until the checkpoint is applied. On a busy
-        leader it is queued at first, and the queue would be lost with the leadership.
+        leader the checkpoint is queued at first, and a leader change would drop it from the queue.
         """
         leases = self.checkpoint_before_transfer()
         while any(each.pending_checkpoints and each.id in self._lessor for each in leases):
@@ -198,11 +201,12 @@ class LeaseExpirer:
 
     @property
     def _is_expiring(self) -> bool:
-        """Whether this member's clock decides about leases. Only the primary expires them."""
+        """Whether this member expires leases. Only the leader of the primary cluster does."""
         return self._replica.is_ready_leader and self._role.is_writable
 
     def _on_role_change(self) -> None:
-        # Renewals were served by the other cluster, or were held.
+        # While this cluster was a standby or fenced, renewals went to the other cluster or had to
+        # wait. The local expiry times are therefore outdated, so restart them when writes resume.
         if self._role.is_writable and not self._was_writable:
             self._restart_leases()
         self._was_writable = self._role.is_writable
@@ -217,7 +221,8 @@ class LeaseExpirer:
             outage_s = self._now() - min(self._next_tick_at, self._blocked_since)
             if outage_s > EXPIRY_CHECK_INTERVAL_S:
                 self._lessor.defer_expiry(outage_s)
-            # Expire leases even during an outage: on a starved machine every tick is late.
+            # Expire leases even if this check is late. On a CPU-starved machine every check is
+            # late, so skipping late ones would keep leases alive forever.
             for expiry in self._lessor.collect_expired(
                 _MAX_EXPIRY_CHECKS_PER_TICK, self._log_expiry
             ):

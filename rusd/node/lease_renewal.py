@@ -1,8 +1,29 @@
 """Serves LeaseKeepAlive and LeaseTimeToLive on the leader; followers forward these requests.
 
-The leader responds only after a quorum has confirmed its leadership. Otherwise a newer leader may
-already have expired the lease. As for a read, the follower that forwards a renewal counts towards
-that quorum (decision 0087).
+The problem: only the leader's clock expires leases, and a renewal is normally not a log entry. Yet
+a client that is told a TTL relies on keeping its lease for that long, even if the leader changes.
+
+The model: the renewals that reach a member in one event loop iteration form a batch. The member
+sends the batch to the leader, and retries across leader changes until a deadline. The leader
+acknowledges a renewal only if all of these conditions hold:
+
+1. A quorum has confirmed its leadership since the renewal arrived. Otherwise a newer leader may
+   already have expired the lease. As for a read, the follower that forwards a renewal counts
+   towards that quorum (decision 0087).
+2. It has applied every entry that was committed before the renewal arrived and that could revoke
+   the lease.
+3. The cluster is the primary: it is neither a standby nor fenced.
+4. The log guarantees the lease its full TTL. A new leader restarts each lease with the remaining
+   TTL of its last *checkpoint*, which is a record in the log (`rusd.node.lease_expiry`). So if a
+   checkpoint has reduced that TTL, or is about to, the leader first commits one that restores it.
+
+For example, m1 is the leader of three voters in term 5, and has applied all committed entries. A
+client renews a lease with a TTL of 600 s through m2, which forwards the lease ID and its own term,
+5. Together m1 and m2 are a quorum in that term, so m1 responds with 600 at once, without a
+heartbeat round or a log entry. The client then stays silent, and after 300 s m1 checkpoints a
+remaining TTL of about 300 s. The next renewal must wait until the full TTL is restored in the log.
+Otherwise, if m1 failed just after responding with 600, its successor would expire the lease after
+about 300 s.
 """
 
 import struct
@@ -52,14 +73,14 @@ class LeaseHolder(Protocol):
     """A client that waits for renewals."""
 
     def is_awaiting(self, lease: int, /) -> bool:
-        """Returns whether it still waits."""
+        """Returns whether the client still waits for the renewal of `lease`."""
 
     def on_renewed(self, lease: int, ttl: int | Exception, /) -> None:
         """Receives the TTL in seconds, 0 if the lease does not exist, or an error."""
 
 
 class _Batch:
-    """The renewals that share one confirmation of the leader."""
+    """The renewals that are sent to the leader together, and share one leadership check."""
 
     def __init__(self, renewals: list[tuple[int, LeaseHolder]], term: int, deadline: float) -> None:
         self.renewals = renewals
@@ -68,7 +89,7 @@ class _Batch:
         """This member's term after the renewals had arrived. It may be outdated by a retry."""
         self.deadline = deadline
         self.leader = 0
-        """The member that the latest attempt took for the leader."""
+        """The ID of the leader to which the latest attempt went, or 0 if none was known."""
 
 
 class LeaseRenewer:
@@ -137,7 +158,9 @@ class LeaseRenewer:
         task.run_step()
 
     def _renew_batch(self, batch: _Batch) -> Steps[None]:
-        """Tries until a leader responds, or `_check_batches` ends it."""
+        """Sends a batch to the leader and reports the results. Retries until a leader responds, or
+        `_check_batches` cancels the task.
+        """
         replica = self._replica
         request = _pack_int64s([batch.term, *batch.leases])
         response = b""
@@ -172,7 +195,9 @@ class LeaseRenewer:
     def _report(self, lease: int, holder: LeaseHolder, ttl: int | Exception) -> None:
         try:
             holder.on_renewed(lease, ttl)
-        except Exception as bug:  # the rest of the batch continues
+        except Exception as bug:
+            # A bug in one client's callback must not keep the batch's other clients from getting
+            # their responses.
             self._loop.call_exception_handler({"message": "a renewal failed", "exception": bug})
 
     def _on_leader_change(self) -> None:
@@ -180,7 +205,9 @@ class LeaseRenewer:
             self._loop.call_soon(self._restart_batches)
 
     def _restart_batches(self) -> None:
-        """Turns to the new leader. The connections to a lost machine outlast an election."""
+        """Resends the batches that wait for a former leader. Their calls would not fail soon
+        enough, because the connections to a lost machine stay open for longer than an election.
+        """
         for batch, task in list(self._batches.items()):
             if batch.leader != self._replica.leader:
                 task.cancel()
@@ -192,7 +219,7 @@ class LeaseRenewer:
             self._loop.call_later(ABANDONED_CALL_CHECK_S, self._check_batches)
 
     def _check_batches(self) -> None:
-        """Ends the renewals whose deadline has passed, or whose holder has gone."""
+        """Fails the renewals whose deadline has passed, or whose client no longer waits."""
         self._is_check_scheduled = False
         self._schedule_check()
         now = self._loop.time()
@@ -257,7 +284,9 @@ class LeaseRenewer:
         renewed: dict[int, int] = {}
         replica = self._replica
         if replica.is_apply_delayed and replica.is_ready_leader and self._role.is_writable:
-            # The response may have to wait for those entries. A later expiry is always safe.
+            # A large entry or a write stall delays applying, and the response may have to wait for
+            # it. Restart the TTLs now, so that the leases do not expire meanwhile. This needs no
+            # leadership check, because expiring a lease later is always safe.
             for lease in leases:
                 with suppress(NoSuchLeaseError):
                     self._expirer.renew(lease)
@@ -265,7 +294,9 @@ class LeaseRenewer:
             if not self._is_confirmed_by(member, term):
                 yield from self._confirm_leadership()
             if not self._role.is_writable:
-                # The next primary may already count this lease's TTL, and would not know of this.
+                # This cluster is fenced or a standby, so it must not renew. The cluster that takes
+                # over may already be counting down these leases, and would not learn of a renewal
+                # here.
                 return _INT64_STRUCT.pack(NOT_PRIMARY_TTL) * len(leases)
             waiters = []
             for lease in remaining:
@@ -274,14 +305,16 @@ class LeaseRenewer:
                 except NoSuchLeaseError:
                     renewed[lease] = 0
                     continue
-                # Safety: the next leader could otherwise expire the lease before the acknowledged
-                # TTL.
+                # Safety: a new leader restarts a lease with the remaining TTL in the log. If that
+                # is less than the full TTL, restore it first, or a failover could expire the lease
+                # before the TTL that the client was told.
                 if found.is_full_ttl_logged:
                     renewed[lease] = found.ttl
                 else:
                     waiters.append(ProposalWaiter())
                     self._expirer.restore_full_ttl(found, waiters[-1])
-            # A lease counts as renewed only once the log guarantees its full TTL.
+            # Wait for the log entries that restore the full TTLs. The next pass of the outer loop
+            # then checks those leases again, and only then counts them as renewed.
             for each in waiters:
                 if not each.failure.done():
                     yield from wait_for(each.failure.add_done_callback)
@@ -300,9 +333,11 @@ class LeaseRenewer:
         """
         replica = self._replica
         raw = replica.raw
-        # Safety: an unapplied entry may revoke the lease.
+        # Safety: a committed entry that is not yet applied may revoke the lease, and the client
+        # would be told that a revoked lease was renewed.
         is_current = replica.is_ready_leader and replica.applied_index >= raw.commit
-        # Safety: a deposed leader must not renew a lease.
+        # Safety: a deposed leader must not renew a lease, because its successor would not know. A
+        # request in the leader's term rules that out if the sender and the leader form a quorum.
         return is_current and raw.is_leader_confirmed_by(member, term)
 
     def _confirm_leadership(self) -> Steps[None]:
@@ -311,7 +346,8 @@ class LeaseRenewer:
         """
         if not self._reads.is_open:
             yield from wait_for(partial(self._reads.wait, ReadScope.LIVENESS))
-        # Safety: the previous leader may have confirmed the read, and then logged a revocation.
+        # Safety: the read index may have come from a previous leader, which then committed a
+        # revocation. Only a leader that has applied an entry of its own term is sure to know of it.
         if not self._replica.is_ready_leader:
             raise LeaderChangedError
 

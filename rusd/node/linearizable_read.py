@@ -88,7 +88,8 @@ class ReadIndexBatcher:
         self._inflight_reads: list[_Round] = []
         """The unconfirmed rounds, oldest first."""
         self._retried_at = 0.0
-        # Random, so that it is unique across members and restarts.
+        # The context matches a ReadIndex response to its request. It starts at a random number, so
+        # that a response meant for another member or an earlier process confirms no read here.
         self._read_index_context = environment.random.getrandbits(96)
         self._reads_awaiting_apply: list[_Round] = []
         """The confirmed rounds whose index this member has yet to apply, oldest first."""
@@ -146,7 +147,9 @@ class ReadIndexBatcher:
         return newest_at + max(_MIN_ROUND_INTERVAL_S, (now - oldest_at) / _PIPELINE_DEPTH) - now
 
     def wait_except_for_keys(self, done: ReadCallback) -> None:
-        """Like `wait`, for a read that sees no key. It does not wait for a long write of keys."""
+        """Like `wait`, for a read that returns no keys. While a large entry or a write stall delays
+        applying, such a read need not wait for entries that only write keys.
+        """
         self._keyless_reads.add(done)
         self.wait(done)
 
@@ -194,18 +197,22 @@ class ReadIndexBatcher:
         self._request_read_index()
 
     def _request_read_index(self) -> None:
-        # A retry reuses the newest context. A response to any attempt confirms the round, because
-        # every attempt was made after the round began.
+        # A retry reuses the context that identifies the newest ReadIndex request. A response to any
+        # attempt is valid, because every attempt was sent after that request's reads had arrived.
         self._replica.raw.read_index(self._read_index_context.to_bytes(16, "big"))
         self._replica.run()
 
     def _on_read_index(self, state: ReadState) -> None:
-        """Confirms a round, and all earlier ones: their reads also arrived before it was sent."""
+        """Confirms the round that a ReadIndex response names, and all earlier rounds: their reads
+        also arrived before that request was sent.
+        """
         rounds = self._inflight_reads
         context = int.from_bytes(state.context, "big")
-        # Safety: a read index from before the read began would allow a stale read.
+        # Safety: ignore a response that matches no request in flight. It is a duplicate, or was
+        # meant for an earlier process, so its index may predate the waiting reads and make them
+        # stale.
         if not rounds or not rounds[0].context <= context <= rounds[-1].context:
-            return  # a duplicate, or a response to an earlier process
+            return
         while rounds and rounds[0].context <= context:
             confirmed = rounds.pop(0)
             confirmed.index = state.index
@@ -238,10 +245,13 @@ class ReadIndexBatcher:
         index = self._replica.applied_index
         if not waiting or waiting[0].index > index:
             return
-        # Safety: a read before its index is applied could miss an acknowledged write.
+        # Safety: release only the reads whose read index this member has applied. Any other read
+        # could miss an acknowledged write.
         while waiting and waiting[0].index <= index:
             reads = waiting.pop(0).reads
-            if reads:  # empty if `_release_keyless` is releasing all of them
+            # The list is empty if `_release_keyless` has just taken all of its reads and is still
+            # running their callbacks. There is no latency to record then.
+            if reads:
                 self.read_latency.observe(self._loop.time() - reads[0].queued_at)
             self._complete_reads(reads, None)
         for callback in self.on_released:
@@ -294,7 +304,9 @@ class ReadIndexBatcher:
 def release_read(
     loop: asyncio.AbstractEventLoop, done: ReadCallback, error: Exception | None
 ) -> None:
-    """Calls `done`. A bug in it fails that read, but neither other reads nor replication."""
+    """Calls a read's callback. An exception in the callback fails that read, but neither other
+    reads nor replication.
+    """
     try:
         done(error)
     except Exception as bug:

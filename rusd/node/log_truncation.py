@@ -87,7 +87,7 @@ class LogTruncator:
         bytes. The first one precedes every entry that the WAL retains for followers.
         """
         self._least_lag_bytes: dict[int, int] = {}
-        """For each follower that needs retained entries, how close it has come to the leader."""
+        """For each follower that needs retained entries, the smallest lag that it has reached."""
         replica.on_disk_full_change.append(self._release_entries)
 
     def truncate_if_due(self) -> None:
@@ -127,12 +127,15 @@ class LogTruncator:
             raw.compact(min(self._retained_points[-1].index, raw.applied))
 
     def _release_entries(self) -> None:
-        """Gives up the compacted entries that no follower is catching up with."""
+        """Stops retaining the entries that have left memory and that no lagging follower needs, so
+        that the WAL may delete them.
+        """
         raw = self._replica.raw
         was_retaining = bool(self._least_lag_bytes)
         followers = self._lagging_followers()
         needed = [each.index for each in followers if not each.reason_to_give_up]
-        # Safety: a follower that is catching up would need another snapshot.
+        # Safety: keep in the WAL the entries that lagging followers still need. Without them, a
+        # follower that is catching up would need another snapshot.
         raw.release(min(needed, default=raw.applied))
         for follower in followers:
             if raw.progress()[follower.member].next < raw.first_retained_index:
@@ -162,7 +165,8 @@ class LogTruncator:
             point = self._retained_points[self._position_of(index)]
             lag_bytes = self._replica.applied_bytes - point.applied_bytes
             # A follower accepts no entries while it receives and installs a snapshot. Its lag grows
-            # meanwhile, which must not count as falling behind.
+            # meanwhile, which must not count as falling behind, so its smallest lag is tracked only
+            # from its first acknowledgement on.
             awaits_first_entry = is_live and progress.match < index
             least = (
                 lag_bytes if awaits_first_entry else min(lag_bytes, previous.get(member, lag_bytes))
@@ -189,14 +193,16 @@ class LogTruncator:
         self._is_flushing = False
         if (error := flush.exception()) is not None:
             self._log.error("failed to flush the keyspace", error=error)
-            # Safety: after a failed flush, the WAL has the only durable copy of these entries.
+            # Safety: do not truncate the WAL. After a failed flush, it has this member's only
+            # durable copy of the entries since the previous flush.
             return
         self._flushed_index = index
         self._truncate_wal()
 
     def _truncate_wal(self) -> None:
         """Deletes the WAL segments that neither a restart nor a follower needs."""
-        # Safety: recovery needs the unflushed entries, and followers the retained ones.
+        # Safety: keep the entries that the backend has not flushed, which a restart must apply
+        # again, and those that lagging followers still read from the WAL.
         kept = min(self._flushed_index + 1, self._replica.raw.first_retained_index)
         self._replica.submit_wal_job(
             lambda wal: wal.drop_before(kept),

@@ -29,7 +29,9 @@ _DELAY_FRACTION: Final = 0.25
 A few such delays in a row cause an election.
 """
 _LEADERLESS_ELECTION_TIMEOUTS: Final = 3
-"""An ordinary failover is over sooner, and the lines about its votes explain it."""
+"""The number of election timeouts without a leader after which that is logged. An ordinary failover
+is over sooner, and the log lines about its votes explain it.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,8 +109,9 @@ class OutageMonitor:
                 run_queue_s=environment.run_queue_time(),
                 is_leader=self._replica.is_leader,
             )
-            # A starved thread is often preempted between two of these clocks. Its wait would then
-            # count for the wrong interval, and the next delay would look like a pause.
+            # Read the clocks again if reading them took long. A CPU-starved thread is often
+            # preempted between two of them. Its wait for a CPU would then count for the wrong poll,
+            # and the next delay would be blamed on a suspended process.
             if environment.now() - sample.at < _MAX_SAMPLE_S:
                 break
         return sample
@@ -127,7 +130,8 @@ class OutageMonitor:
             queued_s = after.run_queue_s - before.run_queue_s
         self._throttle.event(
             "warn",
-            # Short delays must not use up the lines of one that is long enough for an election.
+            # Log lines are rate-limited by this key. Delays that can cause an election have a key
+            # of their own, so that frequent short delays do not suppress their lines.
             ("event loop", delay_s >= self._election_timeout_s),
             f"this member's event loop was {format_seconds(delay_s)} late: "
             + explain_delay(delay_s, cpu_s, queued_s),

@@ -22,7 +22,9 @@ class ProposedBatch(NamedTuple):
 
     requests: list[EntryRequest]
     arrived_at: float
-    """When the oldest request arrived, on the event loop's clock."""
+    """The time from which the batch's timeout runs, on the event loop's clock: the arrival of its
+    oldest request or, for a batch from the backlog, of its newest.
+    """
     proposed_at: float
     size_bytes: int
     """The size of the entry's data."""
@@ -31,7 +33,9 @@ class ProposedBatch(NamedTuple):
     cost_s: float
     """The estimated time to apply the entry."""
     is_from_backlog: bool
-    """Whether clients competed for the entry, so that each request's cost is measured."""
+    """Whether the requests came from the `WriteBacklog`. The time to apply each is then measured,
+    and charged to its client.
+    """
 
 
 class PendingConfChange:

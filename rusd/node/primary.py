@@ -16,8 +16,8 @@ _STANDBY_IS_OFF: Final = Status(
 
 
 class PrimaryAvailability:
-    """The default `RoleAvailability`. If the cluster becomes a standby, it allows no call while the
-    member stops.
+    """The `RoleAvailability` of a member without the standby extension. If the cluster becomes a
+    standby, this class rejects every call while the member stops.
     """
 
     unready_reason = ""

@@ -1,14 +1,33 @@
 """Batches write requests and proposes each batch as one Raft log entry.
 
-Requests that arrive during a WAL write, or at a high rate, form a batch. That costs one WAL fsync
-and one write to the backend; a follower forwards it to the leader. `EntryApplier` responds to a
-request once its entry is committed and applied on this member.
+The problem: every entry costs a WAL fsync, messages to the peers and a write to the backend, so
+requests should share entries. But the log is applied in order, so whatever one client has put into
+it delays every later request. And an entry can be lost in a leader change, while proposing it again
+too early could apply its requests twice.
 
-Batches, and all batches in flight together, are limited by their estimated cost, so that the log
-never holds much unapplied work. What does not fit waits in a `WriteBacklog`, in fair order.
+The model: a request passes through up to three places.
+
+1. The *queue* holds the newest requests. Those that arrive during the leader's WAL write, or at a
+   high rate, accumulate here. Normally the whole queue becomes the next batch.
+2. The *backlog* (`WriteBacklog`) takes over the queue if that is too large for one batch. Batches
+   are then drawn from the backlog, in an order that is fair between clients.
+3. A batch is *in flight* (`PendingProposals`) from its proposal, which a follower forwards to the
+   leader, until this member applies it. `EntryApplier` then responds to its requests.
+
+The *cost* of a request is the estimated time to apply it. A batch is limited to a cost of 10 ms,
+and no batch is proposed while those in flight cost 25 ms or more, so the log never holds much
+unapplied work. If batches take much longer than estimated, the estimates are scaled up.
 
 A request is applied at most once. It is proposed again only when an entry of a later term proves
 that its batch can no longer commit. See `rusd.node.replica` for the other durability invariants.
+
+For example, in term 7 client A sends a follower 10,000 puts of 1,000 bytes at once. Each costs 8
+microseconds, and all together 80 ms, so they move to the backlog. The follower proposes three
+batches of about 1,250 puts, which cost 30 ms, and waits for the first to be applied. A put that
+client B sends now joins the fourth batch, ahead of most of A's 6,250 waiting puts. Suppose that the
+leader fails, and only the first batch survives in the new leader's log. When the follower reaches
+the first entry of term 8, it has applied that batch. The other two can no longer commit, so their
+puts return to the backlog, ahead of A's later ones.
 """
 
 import asyncio
@@ -65,7 +84,8 @@ class ProposalLimits(NamedTuple):
 
     max_queued_bytes: int = 256 << 20
     """The memory of the requests that wait for a batch, beyond which the queue must borrow from the
-    `MemoryBudget`. If that is exhausted too, those of the client with the most are rejected.
+    `MemoryBudget`. If the budget is exhausted too, requests of the client that has the most queued
+    bytes are rejected.
     """
     max_batch_requests: int = 1500
     """The maximum number of requests in a batch. Applying that many blocks the loop for
@@ -90,7 +110,9 @@ class ProposalLimits(NamedTuple):
     max_batch_cost_s: float = 0.01
     """The estimated time to apply a full batch."""
     max_inflight_cost_s: float = 0.025
-    """The estimated time to apply this member's batches in flight, at which further ones wait."""
+    """No batch is proposed while the estimated time to apply this member's in-flight batches is at
+    least this long.
+    """
 
 
 class Proposer:
@@ -136,14 +158,16 @@ class Proposer:
         self.failed_requests = 0
         """The number of requests that timed out or were rejected before being applied."""
         self._queue: list[EntryRequest] = []
-        """The newest requests. They become a batch as they are, or move to the backlog."""
+        """The newest requests. They become the next batch all together, or move to the backlog."""
         self._queued_bytes = self._queued_keys = 0
         self._oldest_arrived_at = 0.0
         self._backlog = WriteBacklog()
         self._slowdown = 1.0
         """How many times longer than estimated the recent batches took to apply."""
         self._flush_scheduled = False
-        # Start at random, because batches from before a restart may still be in the log.
+        # A sequence number matches an applied entry to its waiting clients. Start at a random
+        # number, so that an entry that this member proposed before a restart is not mistaken for a
+        # new batch.
         self._last_sequence = random.getrandbits(62)
         self._checked_sequence = self._last_sequence
         """`_last_sequence` at the previous check for timeouts."""
@@ -227,15 +251,16 @@ class Proposer:
         return overflow is not None and overflow.try_resize_for_requests(self._excess_bytes())
 
     def _make_room(self, newest: EntryRequest) -> bool:
-        """Rejects at least as many bytes of the heaviest clients' requests as `newest` has added
-        to a full queue. Returns whether `newest` is still queued.
+        """Makes room in a full queue for `newest`, by rejecting at least as many bytes of requests
+        from the clients that have the most queued. Returns whether `newest` is still queued.
         """
         self._move_to_backlog()
         missing_bytes = len(newest.message)
         while True:
             request = self._backlog.shed()
             if request is not newest and _is_periodic_checkpoint(request):
-                # The lessor counts it as pending until it is applied or the leader changes.
+                # Never reject a queued lease checkpoint: the lessor would count it as pending until
+                # the leader changes. Put it back, and reject the new request instead.
                 self._backlog.extend([request], request.arrived_at)
                 (request,) = self._backlog.remove(lambda each: each is newest)
             missing_bytes -= len(request.message)
@@ -420,7 +445,9 @@ class Proposer:
             return False
         in_flight = len(self._pending.batches)
         if in_flight:
-            # A leader's next entry could not be fsynced yet anyway. A follower's has a way to go.
+            # While the leader writes its WAL, its next entry could not be fsynced anyway, so let
+            # the batch grow. A follower does not wait for its own WAL, because its batch must first
+            # travel to the leader.
             if (replica.is_leader and replica.is_wal_writing) or (
                 in_flight >= self.limits.max_inflight_batches and self._is_at_inflight_limit()
             ):
@@ -455,7 +482,8 @@ class Proposer:
     def _is_at_cost_limit(self) -> bool:
         """Returns whether this member's unapplied batches have reached `max_inflight_cost_s`.
 
-        An old batch may have been lost, so it counts only while a long entry explains the delay.
+        A batch older than `_PRESUMED_LOST_AFTER_S` may have been lost, so it counts only while
+        another entry is being applied, which can explain the delay.
         """
         pending = self._pending
         since = self._loop.time() - _PRESUMED_LOST_AFTER_S
@@ -479,7 +507,8 @@ class Proposer:
                 limits.max_batch_bytes,
                 limits.max_batch_cost_s / self._slowdown,
             )
-            # A batch times out as a whole, and one client's long wait must not fail the others.
+            # A batch times out as a whole, so date it by its newest request. Otherwise one request
+            # that has waited long in the backlog would make all the others time out early.
             oldest = max(each.arrived_at for each in requests)
             size = sum(len(each.message) for each in requests)
             cost_s = estimate_cost_s(len(requests), size, sum(each.key_count for each in requests))
@@ -533,14 +562,15 @@ class Proposer:
         self._check_idle()
 
     def on_batch_applied(self, batch: ProposedBatch, cpu_s: float, times: list[float]) -> None:
-        """Corrects the estimates by the `cpu_s` of CPU time that a batch took, and schedules the
-        next one. `times` is `ApplyContext.request_times`.
+        """Corrects the cost estimates with the CPU time `cpu_s` that applying `batch` took, and
+        schedules the next batch. `times` is `ApplyContext.request_times`.
         """
         for number in range(len(times) - 1):
             self._backlog.charge_measured(batch.requests[number], times[number + 1] - times[number])
         is_slow = cpu_s > 4 * self.limits.max_batch_cost_s
         if is_slow or self._slowdown > 1:
-            # In steps, because one garbage collection or one cheap batch proves little.
+            # `_slowdown` scales the cost estimates. Move it towards the measured ratio in limited
+            # steps, because one garbage collection or one cheap batch proves little.
             highest = min(self._slowdown * (4 if is_slow else 0.95), _MAX_SLOWDOWN)
             self._slowdown = max(1.0, self._slowdown / 2, min(cpu_s / batch.cost_s, highest))
         self.schedule_flush()
@@ -567,7 +597,8 @@ class Proposer:
             self._fail_lost_conf_changes()
         if entry.kind == EntryKind.CONF_CHANGE:
             return False
-        # The data of an EPOCH entry is random, and must not be mistaken for a batch header.
+        # An EPOCH entry, which a leader appends at the start of its term, holds a random ID that
+        # must not be mistaken for a batch header.
         origin, sequence = read_batch_header(entry.data if entry.kind == EntryKind.NORMAL else b"")
         self._pending.begin_entry(sequence if origin == self._replica.id else None)
         return self._propose_next_batch()
@@ -606,7 +637,8 @@ class Proposer:
         """
         batches = self._pending.batches
         for number, batch in batches.items():
-            # Safety: the snapshot may include the batch, so a retry could apply it twice.
+            # Safety: the snapshot may include the batch, so a retry could apply it twice. A batch
+            # with `UNCERTAIN_TERM` is never considered lost, and so is never retried.
             batches[number] = batch._replace(term=UNCERTAIN_TERM)
         interrupted = self._pending.end_entry()
         if interrupted is not None:
@@ -621,8 +653,9 @@ class Proposer:
     # Timeouts and leader changes.
 
     def _on_leader_change(self) -> None:
-        # Safety: lease expiries and checkpoints depend on one leader's clock in one term. They must
-        # not be proposed in a later term.
+        # Safety: drop the queued lease expiries and periodic checkpoints. They rest on this
+        # member's clock in its term as the leader, and a later leader may have renewed those
+        # leases.
         self._remove_queued(_is_leader_only)
         self._loop.call_soon(self.flush)
 
@@ -645,16 +678,18 @@ class Proposer:
         for number in timed_out:
             batch = self._pending.batches.pop(number)
             self._time_out(batch.requests, batch.arrived_at)
-        self._move_to_backlog()  # which gives each request its own time
+        # Only requests in the backlog have an arrival time, so move the queue there first.
+        self._move_to_backlog()
         if self._backlog.count and self._backlog.earliest_arrival < cutoff:
-            # Queued lease checkpoints never time out, because the lessor counts them as pending
-            # until they are applied or the leader changes.
+            # Queued periodic lease checkpoints never time out. The lessor counts each as pending
+            # until it is applied or the leader changes, so dropping one would corrupt that count.
             expired = self._backlog.remove(
                 lambda each: each.arrived_at < cutoff and not _is_periodic_checkpoint(each)
             )
             self._time_out(expired, cutoff)
         if self._checked_sequence == self._last_sequence:
-            # The queue is stuck, so there is time to scan it.
+            # Nothing was proposed since the previous check, so the queue is stuck and there is time
+            # to scan it. Drop the requests whose clients no longer wait, to free memory.
             for request in self._backlog.remove(_is_abandoned):
                 request.caller.fail(request.tag, self._status_of(CanceledError()))
         self._checked_sequence = self._last_sequence
@@ -682,12 +717,18 @@ _TIMEOUT_CHECK_INTERVAL_S: Final = 0.25
 """The interval between checks for timed-out requests and for proposals to retry."""
 
 _BATCH_INTERVAL_S: Final = 0.00075
+"""The part of the interval after a batch that does not depend on its size. See `Proposer._pace`."""
 _REQUEST_INTERVAL_S: Final = 0.0001
+"""The time that each request of a batch adds to the interval after that batch."""
 _BURST_CREDIT_S: Final = 0.005
+"""The most idle time that the token bucket saves up, so that a short burst need not wait."""
 _TIMER_RESOLUTION_S: Final = 0.001
-"""uvloop rounds a shorter delay to none, which would make the proposer spin."""
+"""The shortest delay of a flush. uvloop rounds a shorter one to none, which would make the proposer
+spin.
+"""
 
 _MAX_SLOWDOWN: Final = 1000.0
+"""The largest factor by which measurements may scale up the cost estimates."""
 
 _PRESUMED_LOST_AFTER_S: Final = 0.5
 """The age at which an unapplied batch is presumed lost, and stops counting towards

@@ -46,13 +46,14 @@ class RaftEventLog:
         replica.on_leader_change.append(self._on_leader_change)
 
     def _on_leader_change(self) -> None:
-        """Writes etcd's line about the leader, for which scripts wait."""
+        """Logs a leader change in etcd's wording, because scripts wait for that line."""
         raw = self._raw
         previous = self._leader
         self._leader = raw.leader
         if raw.leader != NO_MEMBER and raw.term != self._leader_term:
-            # Each term's leader is logged, and so is the cause of the next failover. A link that
-            # flaps within one term is summarized instead.
+            # Reset the log's rate limit for each new term's leader, so that this leader and the
+            # cause of the next failover are always logged. Losing and regaining the same leader
+            # within one term stays rate-limited.
             self._leader_term = raw.term
             self.throttle.reset()
         elif raw.leader == previous:
@@ -112,7 +113,8 @@ class RaftEventLog:
             f"campaigning in the {_campaign(event)} for term {event.term} "
             f"with the log {_describe(event.log_end)}"
         )
-        if event.is_pre_vote:  # the line about its outcome suffices
+        if event.is_pre_vote:
+            # The pre-vote's outcome is logged when it ends, so its start is only a debug line.
             self._log.debug(message)
         else:
             self.throttle.event("info", "candidacy", message)
@@ -126,7 +128,8 @@ class RaftEventLog:
         votes = "; ".join(f"{label} {self._names(ids)}" for label, ids in tally.items() if ids)
         outcome = "won" if event.is_won else "failed to win"
         message = f"{outcome} the {_campaign(event)} for term {event.term}: {votes}"
-        if event.is_won and event.is_pre_vote:  # the election follows at once
+        if event.is_won and event.is_pre_vote:
+            # The real election follows at once and is logged, so this is only a debug line.
             self._log.debug(message)
         else:
             self.throttle.event(

@@ -51,7 +51,9 @@ class RaftTransport:
         reconnected.
         """
         lost_at = self._lost_at.pop(member, None)
-        # Before its first leader, this member was not serving in the other's place.
+        # Estimate when gRPC clients will be back on the peer, so that a shutdown of this member can
+        # wait for them. Skip that if this member has never seen a leader: it cannot have been
+        # serving the peer's clients during the downtime.
         if lost_at is not None and self._replica.leader_changes:
             now = self._replica.loop.time()
             initial_delay_s, multiplier, jitter = _GRPC_RECONNECT_BACKOFF

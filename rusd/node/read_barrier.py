@@ -41,8 +41,8 @@ class ReadBarrier:
         self._wait_for_primary: Callable[[ReadCallback], None] | None = None
 
     def register_primary(self, wait: Callable[[ReadCallback], None]) -> None:
-        """Lets `wait` hold the reads that need another cluster's writes, until this member has
-        copied those. Without it, such reads fail as on a fenced cluster.
+        """Registers `wait`, which delays a read that needs another cluster's writes until this
+        member has copied them. Without it, such reads fail as on a fenced cluster.
         """
         self._wait_for_primary = wait
 
@@ -55,7 +55,8 @@ class ReadBarrier:
         replica = self._replica
         return (
             replica.is_only_voter
-            # Safety: a standby's or a fenced cluster's data may be stale.
+            # Safety: in a standby or a fenced cluster, another cluster may have acknowledged writes
+            # that this one lacks, so even the only voter could return stale data.
             and self._role.is_writable
             and replica.has_applied_shared_entries()
         )

@@ -77,12 +77,14 @@ def recover(
     state = engine.tables.state
     lessor.load(scan_prefix(state, ROW_PREFIX))
     keyspace = Keyspace(engine.tables, lessor, now=now, limits=keyspace_limits)
-    # Safety: rows can be lost even though every checksum is valid.
+    # Safety: RocksDB's checksums do not reveal missing rows. Compare the loaded keys and leases
+    # with the totals that were stored with them, or the member would serve incomplete data.
     keyspace.verify_totals()
     membership = Membership.load(state)
     if membership is None:
         membership = _initialize_member(engine, wal, keyspace, identity, level)
-    # Safety: a lost row must not pass for state that never existed.
+    # Safety: if the database has lost its revision or a member's record, fail. The missing row
+    # would otherwise read as a default value, as if that state had never existed.
     _check_state_rows(keyspace, membership)
     wal.finish_interrupted_reset(keyspace.consistent_index.log_index)
     if _reset_lagging_wal(wal, keyspace):
@@ -92,15 +94,19 @@ def recover(
         _check_same_history(wal, keyspace)
     except CorruptDataDirError as error:
         if not force_new_cluster:
-            if not wal.last_index:  # created just now; the operator may restore the lost WAL
+            if not wal.last_index:
+                # The WAL was missing, and opening it has just created an empty one. Delete that, so
+                # that the operator can put the original WAL back.
                 for path in list_directory(wal.directory, "*.log"):
-                    # If a power loss brought this segment back, the WAL would have two IDs.
+                    # The deletion is fsynced. If a power loss brought this segment back next to the
+                    # original ones, the directory would mix segments of two WALs.
                     remove_file(path)
             raise
         log.warn("continuing without the WAL; the latest writes may be lost", error=error)
         _discard_wal(wal, keyspace, engine)
-    # Safety: if their entry is lost, they would join the next revision. If not, it stages them
-    # again.
+    # Safety: a large delete writes its events ahead, at the next revision, and a crash may have
+    # interrupted it. If its log entry was lost, those events would become part of an unrelated
+    # write. If the entry survived, applying it writes them again.
     keyspace.discard_staged_deletes()
     _restore_applied_term(wal, keyspace.consistent_index.term)
     applier = Applier(keyspace, lessor, membership, InternalErrorReporter(log, now).report)
@@ -114,7 +120,8 @@ def recover(
 
 def initialize_wal(wal: Wal) -> None:
     """Starts the WAL of a new or restored cluster at `BOOTSTRAP_SNAPSHOT`. It is safe to repeat."""
-    if not wal.hard_state.term:  # a term must never decrease
+    # Write the initial term only into a WAL that has none, because a term must never decrease.
+    if not wal.hard_state.term:
         wal.append((), HardState(term=BOOTSTRAP_SNAPSHOT.term))
     wal.record_snapshot(BOOTSTRAP_SNAPSHOT.index, BOOTSTRAP_SNAPSHOT.term)
 
@@ -145,7 +152,8 @@ def _check_state_rows(keyspace: Keyspace, membership: Membership) -> None:
     if get(keyspace.backend.state, REVISION_ROW) is None:
         raise CorruptDataDirError("the database has lost its revision")
     configured = {*membership.conf_state.voters, *membership.conf_state.learners}
-    if configured and configured != membership.members.keys():  # a joining member has none
+    # A joining member has no Raft configuration until its first snapshot, so skip the check then.
+    if configured and configured != membership.members.keys():
         raise CorruptDataDirError("the database's members differ from its Raft configuration")
 
 
@@ -166,19 +174,23 @@ def _reset_lagging_wal(wal: Wal, keyspace: Keyspace) -> bool:
     if entry is not None and entry.term == logged.term:
         return False
     wal.reset(extent.log_index, extent.term)
-    # Clear the record, or the next start would mistake new entries for the missing ones.
+    # The WAL no longer lags behind the backend, so clear the record which says that it does.
+    # Otherwise the next start would mistake newly appended entries for the ones that were lost.
     keyspace.set_durable_log_position(None)
     keyspace.write()
     return True
 
 
 def _restore_applied_term(wal: Wal, applied_term: int) -> None:
-    """Raises the WAL's term to that of the last applied entry, if a crash has lost the write of it.
+    """Raises the WAL's term to that of the last applied entry, if a crash has lost the WAL write
+    with that term.
 
     Otherwise the member would follow leaders, and `--force-new-cluster` would append entries, of a
-    term below its log's. It has sent no vote in that term, because votes wait for the fsync.
+    term below its log's. The member has sent no vote in the restored term, because votes wait for
+    the fsync.
     """
-    # Safety: a member must not vote in a term before that of an entry that it has applied.
+    # Safety: a member can apply an entry before it has fsynced that entry's term. After a crash it
+    # must not return to an earlier term, in which it could vote for or follow an outdated leader.
     if wal.hard_state.term < applied_term:
         wal.append((), HardState(applied_term, NO_MEMBER, wal.hard_state.commit))
 
@@ -205,7 +217,9 @@ def _check_same_history(wal: Wal, keyspace: Keyspace) -> None:
     """
     term, applied, _ = keyspace.consistent_index
     last = _entry_at(wal, applied)
-    # Safety: later entries would be applied to a state that they have never followed.
+    # Safety: the WAL must agree with the backend on the last applied entry's term, and on the
+    # random ID in the latest leader's first entry (its epoch). Otherwise the WAL's later entries
+    # would be applied to the state of a different history.
     if (last is not None and last.term != term) or any(
         (first := _entry_at(wal, epoch.index)) is not None and first.data != epoch.encode()
         for epoch in load_epochs(keyspace.backend.state)[-1:]
@@ -224,7 +238,9 @@ def _entry_at(wal: Wal, index: int) -> Entry | None:
 def _discard_wal(wal: Wal, keyspace: Keyspace, engine: Engine) -> None:
     """Starts an empty WAL at the backend's position, for --force-new-cluster with a broken WAL."""
     term, index, requests = keyspace.consistent_index
-    if requests:  # the rest of the partly applied entry is lost
+    if requests:
+        # The backend has applied only some requests of the next entry. The rest are lost with the
+        # WAL, so count that entry as fully applied.
         index += 1
         keyspace.set_consistent_index(ConsistentIndex(term, index))
         keyspace.write()
@@ -242,11 +258,11 @@ def _load_raft_state(wal: Wal, applier: Applier, limits: ReplicationLimits) -> I
             f"entries up to {state.commit} are committed, the log ends at {wal.last_index}: "
             "the end of the log is missing"
         )
-    # An entry that is even partly applied was committed, although the stored commit index may be
-    # older.
+    # A nonzero `requests` means that the entry after `index` is partly applied. That entry was
+    # therefore committed, even if the stored commit index is older.
     following = next(wal.entries(index), None) if requests else None
-    # Safety: if an earlier crash lost that entry, a deposed leader's first entry may be in its
-    # place.
+    # Safety: if an earlier crash lost the partly applied entry, a deposed leader's first entry (an
+    # EPOCH entry) may have taken its index. That one must not be taken for committed.
     is_partly_applied = following is not None and following.kind != EntryKind.EPOCH
     commit = max(state.commit, index + (1 if is_partly_applied else 0))
     return InitialState(

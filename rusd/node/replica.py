@@ -62,12 +62,15 @@ from rusd.storage.errors import WalDiskFullError
 from rusd.storage.wal import Wal
 
 _URGENT_ENTRY_BYTES: Final = 8 << 10
-"""An entry above this size, about 30 requests, shows that the event loop is busy."""
+"""The entry size, about 30 requests, above which the event loop is assumed to be busy. The WAL
+write is then submitted as urgent (see `WalWriter.submit`).
+"""
 
 LOOP_LAG_BUCKETS_S: Final = exponential_buckets(0.0005, 2, 13)
 """The histogram buckets for event loop lag."""
 
 _MAX_INSPECTED_ENTRIES: Final = 256
+"""The most unapplied entries that `Replica.lacks_only_key_writes` examines."""
 
 _CAMPAIGN_RETRY_S: Final = 0.005
 """How often a sole voter checks at startup whether it can campaign, or has won."""
@@ -197,7 +200,9 @@ class Replica:
         self._unapplied_bytes = 0
         """The data size of `_entries_to_apply`."""
         self._max_unapplied_bytes = plan_memory().min_share_bytes
-        """The size beyond which it accepts no entries from its peers during a write stall."""
+        """The value of `_unapplied_bytes` beyond which this member drops its peers' messages with
+        entries during a write stall.
+        """
         self._write_stalled_since: float | None = None
         self._large_entry: Entry | None = None
         self._key_writes_index = 0
@@ -271,7 +276,7 @@ class Replica:
 
     @property
     def is_stopped(self) -> bool:
-        """Whether it has stopped, possibly in the middle of an entry."""
+        """Whether the replica has stopped, possibly in the middle of an entry."""
         return self._stopped
 
     @property
@@ -306,12 +311,14 @@ class Replica:
     def receive(self, messages: Sequence[Message]) -> None:
         """Passes messages from peers to the Raft core and processes the result."""
         if self._unapplied_bytes > self._max_unapplied_bytes and self.is_backend_stalled:
-            # The others may commit at any rate. To Raft, these messages were lost.
+            # This member cannot apply, but the other members may go on committing, so unapplied
+            # entries would fill its memory. Drop the messages with entries: Raft tolerates loss.
             messages = [message for message in messages if not message.entries]
         step = self.raw.step
         try:
             for message in messages:
-                # A SNAPSHOT message is valid only with its data, through `receive_snapshot`.
+                # Ignore a SNAPSHOT message that arrives without the snapshot's data. A valid one
+                # comes through `receive_snapshot`.
                 if message.kind != MessageKind.SNAPSHOT:
                     step(message)
         except Exception as error:
@@ -360,7 +367,8 @@ class Replica:
     def receive_snapshot(self, message: Message, staged: StagedSnapshot) -> None:
         """Passes a fully received snapshot to the core. The replica installs or discards it."""
         if self._staged_snapshot is not None or self._stopped:
-            # The previous snapshot is still deferred in the core, or is being installed.
+            # Drop the new snapshot: the replica has stopped, or an earlier snapshot is still
+            # waiting to be installed or is being installed.
             staged.discard()
             return
         self._staged_snapshot = staged
@@ -460,7 +468,8 @@ class Replica:
                 self._process_ready()
                 if self._can_apply():
                     self._apply_committed()
-                    # Applying can unblock the core: more committed entries, or a held snapshot.
+                    # Poll the Raft core again. Once entries are applied, it may hand out more
+                    # committed entries, or a snapshot that it had deferred until then.
                     self._run_requested = True
         finally:
             self._running = False
@@ -498,7 +507,8 @@ class Replica:
         if self._staged_snapshot is not None and not (
             self._is_installing_snapshot or raw.has_deferred_snapshot
         ):
-            # The core ignored the snapshot.
+            # A received snapshot is neither being installed nor deferred, so the Raft core does not
+            # need it. Delete its files.
             self._staged_snapshot.discard()
             self._staged_snapshot = None
 
@@ -516,7 +526,8 @@ class Replica:
         if entries or hard_state is not None:
             self._start_write(lambda wal: wal.write(entries, hard_state), ready)
         elif ready.messages_after_sync and self._inflight_writes:
-            # These messages may report state that an earlier write has yet to make durable.
+            # These votes or acknowledgements may report state that an in-flight WAL write has yet
+            # to make durable. Queue an empty write behind it, and send them when that completes.
             self._start_write(lambda _: None, ready)
         elif ready.messages_after_sync:
             self._network.send(ready.messages_after_sync)
@@ -565,11 +576,14 @@ class Replica:
         entries = ready.entries
 
         def install(wal: Wal) -> None:
-            # The term must be durable before the snapshot, and the commit index only after it. A
-            # crash in between leaves the old log, whose last entries may never have been committed.
+            # Write the new term before the snapshot, but the new commit index only after it. A
+            # crash in between leaves the old log, and the new commit index would mark its last
+            # entries as committed although they may never have been.
             if hard_state is not None:
-                wal.sync()  # an earlier job may have raised the commit index
-                # Safety: after a crash, the commit index must not point beyond the log.
+                # `wal.hard_state` shows only synced writes. Sync first, or the next line could undo
+                # a commit index that an earlier job has buffered.
+                wal.sync()
+                # Safety: keep the old commit index, or after a crash it could point beyond the log.
                 wal.write((), hard_state._replace(commit=wal.hard_state.commit))
             staged.install(wal)
             wal.write(entries, hard_state)
@@ -616,7 +630,8 @@ class Replica:
                 self._unapplied_bytes -= len(entry.data)
                 self.applied_bytes += len(entry.data)
                 if proposer.before_apply(entry):
-                    # The next entry goes to the disk and the peers while this one is applied.
+                    # The proposer has just proposed a new entry. Start writing and sending that
+                    # entry now, so that its replication overlaps with applying the current one.
                     self._process_ready()
                 steps = machine.apply(entry)
                 if steps is not None:
@@ -633,8 +648,9 @@ class Replica:
             if applied is not None:
                 self._record_applied(applied)
         except Exception as error:
-            # A request's own error becomes its response and never gets here. After this error the
-            # state machine could differ from the log, or watchers could miss events.
+            # A request's own error becomes its response and never gets here. After any other error
+            # the state machine could differ from the log, or watchers could miss events, so the
+            # replica must stop.
             self.fail(error)
 
     def _poll_write_stall(self) -> bool:
@@ -698,7 +714,8 @@ class Replica:
         current = [] if self._large_entry is None else [self._large_entry]
         for entry in islice(chain(current, self._entries_to_apply), count):
             if entry.index > self._key_writes_index:
-                # Safety: any other entry could revoke a lease or raise an alarm.
+                # Safety: an entry that does more than write keys could revoke a lease or raise an
+                # alarm, so a read of leases or alarms must wait until it is applied.
                 if entry.kind != EntryKind.NORMAL or not writes_only_keys(entry.data):
                     return False
                 self._key_writes_index = entry.index
@@ -741,7 +758,9 @@ class Replica:
         """
         raw = self.raw
         shared = raw.commit if raw.conf_state.learners else self._commit_at_conf_change
-        # Safety: another member may already have acknowledged these entries to a client.
+        # Safety: a learner or a just removed member may already have applied the entries up to
+        # `shared` and responded to clients. A local read before they are applied here would be
+        # stale.
         return self.applied_index >= shared
 
     def _update_is_only_voter(self) -> None:

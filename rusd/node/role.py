@@ -61,7 +61,9 @@ class RoleAvailability(Protocol):
         """The problems that need an operator, for the Status RPC."""
 
     def copied_until(self) -> float | None:
-        """Returns a monotonic time up to which it has another primary's writes, if it knows one."""
+        """Returns a monotonic time up to which this member has copied the writes of the primary
+        cluster, or None if no such time is known.
+        """
 
     def rejection(self, path: str, /) -> Status | None:
         """Returns why the gRPC method at `path` cannot be served now, or None if it can."""

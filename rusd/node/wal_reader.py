@@ -29,8 +29,12 @@ class WalReader:
             entries = await self._replica.loop.run_in_executor(
                 self._thread, self._wal.read_committed, start, raw.first_index - 1
             )
-        except Exception as error:  # whatever the cause, the follower must not wait forever
-            if start >= raw.first_retained_index:  # otherwise the segment was rightly deleted
+        except Exception as error:
+            # Catch every error, because the Raft core must get a result. Otherwise the follower
+            # would wait for these entries forever.
+            # If the entries are no longer retained, their WAL segment may have been deleted on
+            # purpose, and the failed read is no error.
+            if start >= raw.first_retained_index:
                 self._log.warn("failed to read the WAL; followers get a snapshot", error=error)
                 raw.release(raw.first_index - 1)
         raw.report_loaded(member, entries)

@@ -122,7 +122,8 @@ class WalWriter:
             jobs = [self._jobs.get(timeout=_DISK_FULL_RETRY_S if is_disk_full else None)]
         except Empty:
             return []
-        # Only this thread takes from the queue, so these jobs are there without waiting.
+        # Add the jobs that are already queued, so that they share one fsync. Only this thread takes
+        # from the queue, so `get` cannot block here.
         for _ in range(min(self._jobs.qsize(), _MAX_JOBS_PER_SYNC)):
             jobs.append(self._jobs.get())
         return jobs

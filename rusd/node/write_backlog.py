@@ -16,19 +16,22 @@ _REQUEST_COST_S: Final = 5e-6
 _BYTE_COST_S: Final = 3e-9
 _KEY_COST_S: Final = 2e-6
 _MAX_UNDERESTIMATE: Final = 200
-"""Limits a measured cost, which may include a pause of the whole process."""
+"""The largest multiple of its estimate that a request is charged. The limit exists because a
+measured time may include a suspension of the whole process.
+"""
 
 REQUEST_OVERHEAD_BYTES: Final = 1024
 """The approximate memory of a queued request and its call, without its message."""
 _MAX_PARSED_REQUESTS: Final = 64
 _MAX_PARSED_BYTES: Final = 4096
-"""In a longer backlog, longer or multi-key writes wait unparsed. Parsing copies their values, and
-can make a transaction 50 times as large.
+"""In a backlog of more than `_MAX_PARSED_REQUESTS`, writes above this size and multi-key writes
+wait unparsed. Parsing copies their values, and can make a transaction 50 times as large.
 """
 
 _MEMBER_FLOW: Final[Flow] = ("\0member", "")
-"""The member's own requests. They are one flow because they rely on their order: a lease
-checkpoint must not overtake the later one that restores the full TTL, or the reverse.
+"""The fair queue's key (flow) for the member's own requests. They share one flow because they rely
+on their order: a lease checkpoint must not overtake the later one that restores the full TTL, or
+the reverse.
 """
 
 
@@ -42,11 +45,13 @@ def _cost_s(request: EntryRequest) -> float:
 
 
 def _flow(request: EntryRequest) -> Flow:
-    # Safety: a flood of client writes must not delay the member's own requests.
+    # Safety: the member's own requests, such as lease expiries, get their own share of the fair
+    # queue, so that a flood of client writes cannot hold them up.
     if request.kind == RequestKind.LEASE_CHECKPOINT or request.caller.identity is MEMBER_IDENTITY:
         return _MEMBER_FLOW
     if request.kind == RequestKind.AUTHENTICATE:
-        # A login has no identity yet. As an anonymous write, it would give its user a second share.
+        # A login has no identity yet, so queue it under the user that it names. As an anonymous
+        # request, it would give that user a second share of the fair queue.
         return request.parsed.user, request.caller.remote
     return flow_of(request.caller)
 
@@ -83,8 +88,9 @@ class WriteBacklog:
     def take(self, max_requests: int, max_bytes: int, max_cost_s: float) -> list[EntryRequest]:
         """Removes and returns the requests of the next entry.
 
-        The last one may exceed `max_bytes`. One that exceeds `max_cost_s` gets an entry to itself,
-        because no request has its response before its whole entry is applied.
+        The last request may take the entry over `max_bytes`. A request that alone exceeds
+        `max_cost_s` gets an entry to itself, because no request has its response before its whole
+        entry is applied.
         """
         batch: list[EntryRequest] = []
         while self.count and len(batch) < max_requests and max_bytes > 0:

@@ -17,14 +17,19 @@ from rusd.peers.transport import PeerTransport
 
 PROBE_INTERVAL_S: Final = 1.0
 MIN_TRIAL_BYTES: Final = 16 << 10
-"""More than a jumbo frame, so that it does not pass an MTU black hole."""
+"""The smallest payload of a probe that tests a link. It exceeds a jumbo frame, so that it does not
+pass an MTU black hole: a path that silently drops large packets.
+"""
 MAX_TRIAL_BYTES: Final = 4 << 20
 _TRIAL_PROBES: Final = 4
+"""The number of padded probes that `LinkMonitor.run_trial` sends on each link."""
 _STALL_ELECTION_TIMEOUTS: Final = 3
 _MAX_UNPADDED_INTERVALS: Final = 2
+"""After more probe intervals than this without a response, probes are padded."""
 _SAMPLES: Final = 7
+"""The number of recent round-trip times, and of event loop delays, that are kept."""
 _LOOP_ITERATIONS_PER_PROBE: Final = 4
-"""A bound on how often a probe waits for this member's own event loop."""
+"""The most event loop iterations of this member that one probe's round trip waits for."""
 
 
 @dataclass(slots=True)
@@ -63,8 +68,8 @@ class LinkMonitor:
         self._uncommitted_intervals = 0
         self._stalled_term_and_index = 0, 0
         self._is_cut_off = False
-        """Whether the link to a leader has stalled, and none has proved to work since. The fault
-        may be at this end, so a leader change does not clear it.
+        """Whether the link to a leader has stalled, and no link to a leader has proved to work
+        since. The fault may be at this end, so a leader change does not clear the flag.
         """
         peers.register_rpc_handler(PeerMethod.LINK_PROBE, self._serve_probe)
 
@@ -91,7 +96,7 @@ class LinkMonitor:
 
     @property
     def local_delay_s(self) -> float:
-        """How much of a round-trip time a busy or starved event loop here can explain."""
+        """The part of a round-trip time that this member's own busy or starved loop can explain."""
         return _LOOP_ITERATIONS_PER_PROBE * max(self._tick_delays_s)
 
     def is_stalled(self, member: int) -> bool:
@@ -124,7 +129,9 @@ class LinkMonitor:
         """Why writes through this member do not commit although it has a leader, or ""."""
         replica = self._replica
         if replica.disk_full_error is not None:
-            return ""  # that has its own health check, which a caller may exclude
+            # A full disk is reported by its own health check. Do not report it here too, or a
+            # caller that excludes that check would still see a failure.
+            return ""
         link = self._links.get(replica.leader)
         if self.stalled_index or (link is not None and link.stalled_index > replica.raw.commit):
             return "the leader cannot commit entries"
@@ -137,7 +144,8 @@ class LinkMonitor:
         """Sends the probes that are due. Call it every `PROBE_INTERVAL_S`."""
         raw = self._replica.raw
         now = self._loop.time()
-        # A timer can be punctual on a busy loop, so the delay includes one whole iteration.
+        # Measure how late this member's event loop runs. A timer can fire on time even on a busy
+        # loop, so take the sample in the next iteration, to include one whole iteration.
         due_at = min(now, self._ticked_at + PROBE_INTERVAL_S)
         self._loop.call_soon(lambda: self._tick_delays_s.append(self._loop.time() - due_at))
         self._ticked_at = now
@@ -171,7 +179,8 @@ class LinkMonitor:
             self._links.popitem()[1].cancel_probe()
 
     async def _probe(self, member: int, link: _Link) -> None:
-        # A new connection through an MTU black hole works until its first large write.
+        # Pad the probe if the link has been failing. On a path that drops large packets (an MTU
+        # black hole), a new connection carries small probes, and would wrongly look repaired.
         is_suspect = link.silent_intervals > _MAX_UNPADDED_INTERVALS or (
             self._is_cut_off and member == self._replica.leader
         )
@@ -192,9 +201,10 @@ class LinkMonitor:
         return self.stalled_index.to_bytes(8) if self.stalled_index else b""
 
     async def run_trial(self, size_bytes: int) -> dict[int, float]:
-        """Returns the `round_trips_s` of the links that carry four times `size_bytes` in a second.
+        """Tests each link under load, and returns the `round_trips_s` of those that carry four
+        times `size_bytes` in about a second.
 
-        The probes go one at a time, so that a link that fails is left with only one of them.
+        The probes go one at a time, so that only one of them remains queued on a link that fails.
         """
         padding = bytes(min(size_bytes, MAX_TRIAL_BYTES))
         links = self.round_trips_s

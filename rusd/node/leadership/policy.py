@@ -49,23 +49,32 @@ from rusd.runtime.tasks import BackgroundTasks, PeriodicTask
 _SHUTDOWN_TRANSFER_TIMEOUT_S: Final = 1.0
 _MIN_COOLDOWN_S: Final = 30.0
 _MAX_COOLDOWN_S: Final = 960.0
-"""Also the time after a cool-down within which the next one is twice as long."""
+"""The limit of the doubling cool-down. A cool-down that starts within this time after the end of
+the previous one is twice as long; a later one starts from the minimum again.
+"""
 _RELAPSE_HOLD_S: Final = 10.0
-"""The hold time of NO_PROGRESS if the target is in a cool-down for that same reason. Writes fail
-meanwhile, so it does not wait for the end of that cool-down, as the other reasons do.
+"""How long NO_PROGRESS must last before a transfer to a voter that is in a cool-down for that same
+reason. Writes fail meanwhile, so the leader does not wait for the end of that cool-down, as it does
+for the other reasons.
 """
 _URGENT_RETRY_S: Final = 1.0, 8.0
+"""The first and the longest delay between attempts to transfer for an urgent reason."""
 _OTHER_RETRY_S: Final = 10.0, 300.0
+"""The first and the longest delay between attempts to transfer for any other reason."""
 _MAX_LAG_POLLS: Final = 3
 _TRAFFIC_SAMPLES: Final = 10
+"""The number of polls from which the peak throughput of a slow link is taken."""
 _STALL_TRAFFIC_SAMPLES: Final = 3
+"""The number of polls from which the peak throughput of a stalled link is taken."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Rule:
     explanation: str
     hold_s: float = 0.0
+    """How long the reason must last without interruption before the leader acts."""
     needs_trial: bool = False
+    """Whether the voters must first test their links under load (`LinkMonitor.run_trial`)."""
     min_cooldown_s: float = 0.0
 
 
@@ -75,12 +84,15 @@ _RULES: Final = {
     TransferReason.CORRUPTION: _Rule("has corrupt data"),
     TransferReason.DISK_FULL: _Rule("has a full disk"),
     TransferReason.DISK_STALL: _Rule("has a stalled disk"),
-    # Longer than an election on the other cluster, and than a peer needs to notice an outage.
+    # A standby's leader waits 5 s before it yields. That is longer than an election in the source
+    # cluster, and than the other voters need to notice that they cannot reach the source either.
     TransferReason.STANDBY_SOURCE: _Rule("cannot reach the other cluster", 5.0),
     TransferReason.ARCHIVE_ACCESS: _Rule("cannot write the archive"),
-    # A follower only reads from the store, and so cannot tell when its writes would work again.
+    # A follower only reads from the archive's store, so it cannot tell when its writes would work
+    # again. A leader that yields for write errors therefore has a cool-down of an hour.
     TransferReason.ARCHIVE_ERRORS: _Rule("cannot write the archive", min_cooldown_s=3600.0),
-    # Longer than the transport needs to replace a stuck connection.
+    # The leader waits 6 s before it yields, which is longer than the peer transport needs to
+    # replace a stuck connection. A stall that reconnecting cures then causes no transfer.
     TransferReason.STALLED_LINKS: _Rule("reaches fewer voters than another", 6.0, needs_trial=True),
     TransferReason.PRIORITY: _Rule("has a lower --leader-priority", 10.0, needs_trial=True),
     TransferReason.SLOW_LINKS: _Rule("has much slower links than another", 10.0, needs_trial=True),
@@ -98,7 +110,7 @@ class _Traffic:
 
 @dataclass(slots=True)
 class _Intent:
-    """A reason that has held since a loop time."""
+    """A reason for a transfer, and the loop time since which it has applied without a break."""
 
     reason: TransferReason
     since: float
@@ -109,13 +121,17 @@ class _Tenure:
     """What a leader has learned in its term. Reports and traffic are by member ID."""
 
     commits: deque[int] = field(default_factory=lambda: deque([0], _MAX_LAG_POLLS))
-    """The commit index at the latest polls. A voter that has not applied the oldest is lagging."""
+    """The commit index at each of the latest polls. A voter that has not applied the log up to the
+    oldest of these is lagging.
+    """
     reports: dict[int, FitnessReport] = field(default_factory=dict)
     traffic: dict[int, deque[_Traffic]] = field(default_factory=dict)
     intent: _Intent | None = None
     is_attempting: bool = False
     retries: dict[TransferReason, tuple[float, Backoff]] = field(default_factory=dict)
-    """For each reason that an attempt has failed for, the loop time of the next, and its delays."""
+    """For each reason whose transfer attempt has failed, the loop time of the next attempt, and the
+    backoff for further ones.
+    """
     yielding_for: TransferReason | None = None
 
 
@@ -144,8 +160,8 @@ class LeadershipPolicy:
         self._log = log
         self._loop = replica.loop
         self.on_priority_transfer: list[Callable[[], Awaitable[None]]] = []
-        """Callbacks that commit a healthy leader's last entries. It waits for them before it
-        yields, because a transfer holds back proposals.
+        """Callbacks that commit a healthy leader's last entries. The leader waits for them before
+        it yields to a voter with a higher priority, because a transfer holds back proposals.
         """
         self._holds_s: dict[TransferReason, float] = {}
         self._problems: dict[TransferReason, Callable[[], object]] = {}
@@ -163,15 +179,16 @@ class LeadershipPolicy:
     def register_problem(
         self, reason: TransferReason, is_present: Callable[[], object], hold_s: float = 0.0
     ) -> None:
-        """Makes this member a worse leader while `is_present()` is true. It is called a few times
-        per second, also on a follower. A leader yields only once it has been true for `hold_s`.
+        """Makes this member a worse leader while `is_present()` is true. That function is called a
+        few times per second, also on a follower. A leader yields only once the problem has lasted
+        for `hold_s`.
         """
         self._problems[reason] = is_present
         self._holds_s[reason] = hold_s
 
     def register_latent_problem(self, reason: TransferReason, is_due: Callable[[], object]) -> None:
-        """While `is_due()` is true, a leader that has this problem does not yield to this member
-        because of it.
+        """Registers a problem that this member would develop as the leader. While `is_due()` is
+        true, a leader that has the same problem does not yield to this member because of it.
         """
         self._latent_problems[reason] = is_due
 
@@ -231,7 +248,7 @@ class LeadershipPolicy:
         self._cooldown_ends_at = now + max(minimum_s, next(self._cooldowns_s))
         self._yielded_for = reason
 
-    # Reports.
+    # Collecting and serving the voters' fitness reports.
 
     def _tick(self) -> None:
         self._links.tick()
@@ -305,7 +322,9 @@ class LeadershipPolicy:
         """
         raw = self._replica.raw
         delay_s = self._links.local_delay_s
-        # Safety: this member's own busy event loop must not pass for a slow link.
+        # Safety: subtract the delay of this member's own event loop from the round-trip times. A
+        # busy leader would otherwise seem to have slow links, and give up the leadership
+        # needlessly.
         links = {x: max(0.0, seconds - delay_s) for x, seconds in self._links.round_trips_s.items()}
         if self._links.is_commit_stalled:
             for member, progress in raw.progress().items():
@@ -316,7 +335,7 @@ class LeadershipPolicy:
                     links.pop(member, None)
         return {**reports, raw.id: self._own_report(links)}
 
-    # Decisions.
+    # Deciding on a leader transfer and carrying it out.
 
     def review(self) -> None:
         """Starts a transfer if one is due. Call it when a problem should not wait for a poll."""
@@ -343,8 +362,10 @@ class LeadershipPolicy:
     def _choose(
         self, tenure: _Tenure, candidates: Mapping[int, FitnessReport]
     ) -> tuple[TransferReason, int] | None:
-        """Returns the most important reason for a transfer and the best target, if there is one.
-        `candidates` has the polled reports, or newer ones that must confirm them.
+        """Returns the most important reason for a transfer and the best target, or None.
+
+        `candidates` has the voters' reports: those from the periodic poll, or the new ones with
+        which `_attempt` confirms a choice.
         """
         raw = self._replica.raw
         voters = raw.conf_state.voters
@@ -354,14 +375,18 @@ class LeadershipPolicy:
         polled = self._with_own_report(tenure.reports)
         latest = {**polled, **candidates}
         intended = tenure.intent and tenure.intent.reason
-        # A vote needs an fsync. A leader that serves only reads is better than none.
+        # A vote needs an fsync, so a voter with a full or stalled disk cannot help elect a leader.
         electors = [x for x, each in latest.items() if DISK_PROBLEMS.isdisjoint(each.problems)]
-        # Safety: stepping down would leave the cluster without a leader.
+        # Safety: unless a quorum can vote, stepping down would leave the cluster without a leader.
+        # A leader that serves only reads is better than none.
         if 2 * len(electors) <= len(voters):
             return None
-        # The trial for one stalled link may reveal that the leader's idle links fail too.
+        # Before a transfer for a stalled link, the voters test their links with large probes. Judge
+        # the leader by those results too: they may reveal that its idle links also fail.
         own = assess(raw.id, latest if intended is TransferReason.STALLED_LINKS else polled, voters)
-        # A new leader would have to start a snapshot or catch-up again, and those slow the links.
+        # Find the followers that are receiving a snapshot or old entries from the WAL. A transfer
+        # that is not urgent waits for them: a new leader would have to start sending again, and
+        # that traffic makes this leader's links seem slow.
         receivers = [x for x, each in progress.items() if each.state is ProgressState.SNAPSHOT]
         has_catch_up = any(
             raw.first_retained_index <= each.next < raw.first_index
@@ -374,17 +399,21 @@ class LeadershipPolicy:
                 continue
             fitness = assess(member, latest, voters)
             if intended is TransferReason.SLOW_LINKS:
-                # Its link with this slow member need not pass the trial.
+                # The candidate's link to this slow leader may fail the load test, which is not the
+                # candidate's fault. So count its stalled links as they were before the test.
                 before = assess(member, {member: report, **polled}, voters)
                 fitness = replace(fitness, stalled_links=before.stalled_links)
             reason = reason_to_prefer(fitness, own)
             must_wait = report.is_in_cooldown or report.is_lagging or receivers or has_catch_up
             is_relapse = report.yielded_for == reason != TransferReason.NO_PROGRESS
-            # Safety: a problem that every member has would rotate the leadership forever.
+            # Safety: skip a candidate that recently gave up the leadership for this same reason, or
+            # expects the same problem as the leader. Otherwise a problem that every member has
+            # would rotate the leadership forever.
             is_futile = is_relapse or reason in report.latent_problems
             if reason is not None and not is_futile and (reason.is_urgent or not must_wait):
                 drawbacks = report.yielded_for == reason, report.is_lagging, fitness.rank
-                # Without a catch-up, only the longest log is sure to win the election.
+                # In an urgent transfer the target may get no chance to catch up, and then only the
+                # longest log is sure to win the election. So prefer the highest match index.
                 match = progress[member].match if reason.is_urgent else 0
                 choices.append((reason, drawbacks, -match, fitness.quorum_round_trip_s, member))
         best = min(choices, default=None)
@@ -408,7 +437,9 @@ class LeadershipPolicy:
             tenure.yielding_for = None
 
     async def _survey(self, tenure: _Tenure, reason: TransferReason) -> dict[int, FitnessReport]:
-        """Returns new reports, or none if the leader's links carry more than a trial can test."""
+        """Requests new reports from the voters, after a load test of their links if `reason` needs
+        one. Returns no reports if the leader's links carry more than that test can send.
+        """
         request = FitnessRequest()
         if _RULES[reason].needs_trial:
             request.trial_bytes = max(MIN_TRIAL_BYTES, self._bytes_per_s_to_beat(tenure, reason))
@@ -458,7 +489,8 @@ class LeadershipPolicy:
             with suppress(LeaderTransferError, TimeoutError):
                 async with asyncio.timeout(self._links.stall_timeout_s):
                     await self._transfer.transfer_to(target, explanation)
-        # The end of the tenure would have cancelled this task, so the target has not caught up.
+        # Losing the leadership would have cancelled this task, so this member is still the leader.
+        # Its bad links keep the target from catching up, so step down without waiting.
         if reason in (TransferReason.NO_PROGRESS, TransferReason.SLOW_LINKS):
             self._replica.raw.step_down(target, explanation.encode())
             self._replica.run()

@@ -1,7 +1,8 @@
 """Compares voters as leaders, without I/O or clocks.
 
-All reasons form one order, and a transfer must improve the first in which two voters differ. So
-no reason can undo a transfer that another one has caused.
+The reasons for a leader transfer are ordered by importance. Two voters are compared by the first
+reason in which they differ, and the target must be the better one in that respect. So no reason can
+undo a transfer that another reason has caused.
 """
 
 from collections.abc import Mapping, Sequence
@@ -48,13 +49,15 @@ class Fitness:
     """How well one voter would lead."""
 
     problems: frozenset[int] = frozenset()
-    """The `TransferReason`s, up to ARCHIVE_ERRORS, that apply to it."""
+    """The `TransferReason`s, up to ARCHIVE_ERRORS, that apply to the voter."""
     stalled_links: int = 0
     priority: int = 0
     quorum_round_trip_s: float = 0.0
 
     def penalty(self, reason: TransferReason) -> int:
-        """Returns how badly it does in one respect. Round-trip times are compared separately."""
+        """Returns how badly the voter does with respect to `reason`; lower is better. Round-trip
+        times are compared separately.
+        """
         if reason is TransferReason.STALLED_LINKS:
             return self.stalled_links
         return -self.priority if reason is TransferReason.PRIORITY else reason in self.problems
@@ -66,7 +69,9 @@ class Fitness:
 
 
 def assess(member: int, reports: Mapping[int, FitnessReport], voters: Sequence[int]) -> Fitness:
-    """Returns the fitness of a voter in `reports`. A link counts unless either end omits it."""
+    """Returns the fitness of a voter in `reports`. A link counts as stalled if the report of either
+    end omits it.
+    """
     report = reports[member]
     links = [
         seconds

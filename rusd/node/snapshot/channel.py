@@ -89,7 +89,9 @@ class SnapshotChannel:
         header = encode_frame_header(kind, *parts)
         sent = self._connection.sendmsg((header, *parts))
         for part in (header, *parts):
-            while sent < len(part):  # `sendall` would time out although it makes progress
+            # Loop instead of calling `sendall`, whose timeout covers the whole call. On a slow link
+            # it would expire although the transfer makes progress.
+            while sent < len(part):
                 sent += self._connection.sendmsg((memoryview(part)[sent:],))
             sent -= len(part)
 
@@ -124,7 +126,9 @@ class SnapshotChannel:
         finish.
         """
         try:
-            await asyncio.wait((work,))  # Python 3.14's `shield` would log a late error
+            # `asyncio.wait` leaves `work` running if this task is cancelled. So does `shield`, but
+            # in Python 3.14 it logs an error that the work raises after the cancellation.
+            await asyncio.wait((work,))
             return work.result()
         except asyncio.CancelledError:
             self.abort()
@@ -141,7 +145,8 @@ class SnapshotChannel:
         try:
             self._connection.shutdown(socket.SHUT_RDWR)
         except OSError:
-            return  # already closed
+            # The connection is already closed, so there is nothing to abort.
+            return
 
     def close(self) -> None:
         """Closes the socket."""

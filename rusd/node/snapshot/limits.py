@@ -60,7 +60,9 @@ class SnapshotRateLimiter:
             if elapsed >= _LOAD_SAMPLE_INTERVAL_S:
                 count = self._request_count()
                 request_rate = (count - self._sampled_count) / elapsed
-                # After a pause the count says nothing about the current load, so assume it is high.
+                # The rate is sampled only while a snapshot is sent. After a long time without a
+                # sample, the average says nothing about the current load, so assume that it is
+                # high.
                 self._is_busy = (
                     elapsed > 2 * _LOAD_SAMPLE_INTERVAL_S
                     or request_rate > self._limits.busy_threshold_requests_per_s

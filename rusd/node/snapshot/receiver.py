@@ -168,7 +168,9 @@ class SnapshotReceiver:
                 "took": self._loop.time() - started_at,
             },
         )
-        # The core installs the snapshot only if these epochs extend its committed history.
+        # Give the Raft core the snapshot's epochs, the random IDs of the leaders' terms in its
+        # history. The core installs the snapshot only if they show that it extends this member's
+        # committed log.
         snapshot = replace(snapshot, epochs=prepared.epochs)
         staged = StagedSnapshot(
             snapshot,
@@ -192,13 +194,15 @@ class SnapshotReceiver:
         """
         run = partial(self._loop.run_in_executor, staging.thread)
         have = await run(staging.begin, manifest.files)
-        # The sender is now waiting for HAVE, so no bytes are in flight to the stream's reader.
+        # Move the connection from the event loop to a worker thread. The sender is waiting for the
+        # HAVE frame and sends nothing, so the asyncio reader cannot swallow any of the data.
         channel = SnapshotChannel.from_stream(writer, self._stall_timeout_s)
         try:
             writer.write(
                 protocol.encode_frame(protocol.SnapshotFrame.HAVE, protocol.encode_checksums(have))
             )
-            # On a slow link, the sender waits for DONE long before its last chunks have arrived.
+            # Send keepalives from the start. On a slow link, the sender starts waiting for the
+            # final DONE frame long before its last chunks have arrived, and would time out.
             keepalive_task = self._tasks.start(_send_keepalives(writer, self._stall_timeout_s / 20))
             try:
                 checksums = await channel.wait_for_worker(run(_receive_chunks, staging, channel))
@@ -220,13 +224,17 @@ class SnapshotReceiver:
         )
         self._staging = None
         try:
-            await asyncio.wait((preparing,))  # Python 3.14's `shield` would log a late error
+            # `asyncio.wait` leaves `preparing` running if this task is cancelled. So does `shield`,
+            # but in Python 3.14 it logs an error that the work raises after the cancellation.
+            await asyncio.wait((preparing,))
             return preparing.result()
         except asyncio.CancelledError:
             preparing.add_done_callback(partial(self._discard_when_prepared, staging.directory))
             raise
-        except Exception as error:  # whatever the cause, the sender must get a response
-            # A reference to the error keeps its frames, and with them the database open.
+        except Exception as error:
+            # Every error becomes a SnapshotError, so that the sender gets a response. Drop the
+            # future first: it references the error, whose traceback keeps the received database
+            # open, and an open database cannot be deleted.
             del preparing
             if not self._stopped:
                 self._tasks.start(self._remove(staging.directory))
@@ -256,7 +264,7 @@ class SnapshotReceiver:
         previous_revision = self._keyspace.revision
         self._engine.swap_database(prepared.engine)
         self._applier.restore_snapshot(prepared.keyspace, prepared.lessor)
-        # After the exchange `prepared` holds the old database.
+        # The engines have swapped their databases, so `prepared` now holds the old one. Delete it.
         self._schedule_removal(prepared, prepared.engine.path)
         for callback in self.on_swap:
             callback(previous_revision)
@@ -274,11 +282,14 @@ class SnapshotReceiver:
         if (error := preparing.exception()) is None:
             self._schedule_removal(preparing.result(), directory)
         elif not self._stopped:
-            clear_frames(error.__traceback__)  # they keep the database open
+            # The local variables in the error's traceback keep the database open, which would
+            # prevent its deletion.
+            clear_frames(error.__traceback__)
             self._tasks.start(self._remove(directory))
 
     def _schedule_removal(self, prepared: StagedKeyspace, directory: Path) -> None:
-        if not self._stopped:  # the next start removes it
+        # During a shutdown, leave the directory: the next start deletes unused databases.
+        if not self._stopped:
             self._tasks.start(self._close_and_remove(prepared, directory))
 
     async def _close_and_remove(self, prepared: StagedKeyspace, directory: Path) -> None:

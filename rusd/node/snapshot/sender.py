@@ -142,7 +142,8 @@ class SnapshotSender:
             return
         previous = self._active_transfers.get(message.to)
         if previous is not None:
-            # That transfer is from an earlier term: within a term the core waits for a report.
+            # Cancel the running transfer to this follower. It is from an earlier term, because
+            # within one term the Raft core requests no second snapshot before the first has ended.
             previous.task.cancel()
         task = self._tasks.start(self._send(message))
         self._active_transfers[message.to] = _ActiveTransfer(message, task)
@@ -183,7 +184,9 @@ class SnapshotSender:
         started_at = self._loop.time()
         creation = self._run_in_thread(self._create_checkpoint)
         try:
-            await asyncio.wait((creation,))  # Python 3.14's `shield` would log a late error
+            # `asyncio.wait` leaves `creation` running if this task is cancelled. So does `shield`,
+            # but in Python 3.14 it logs an error that the work raises after the cancellation.
+            await asyncio.wait((creation,))
             checkpoint = creation.result()
         except asyncio.CancelledError:
             creation.add_done_callback(self._remove_when_created)
@@ -232,7 +235,8 @@ class SnapshotSender:
                     for file in path.iterdir()
                     if protocol.is_database_file(file.name)
                 )
-                # A checkpoint between two requests of one entry matches no log index, so retry.
+                # A nonzero `applied.requests` means that the checkpoint caught a log entry partly
+                # applied. Such a state matches no log index, so take another checkpoint.
                 if membership is not None and not applied.requests:
                     snapshot = Snapshot(
                         applied.log_index, applied.term, membership.conf_state, epochs
@@ -274,7 +278,7 @@ class SnapshotSender:
                 )
         raise protocol.SnapshotError(reason)
 
-    # On a worker thread:
+    # The methods below block, and run on a worker thread.
 
     def _transfer(
         self,

@@ -37,7 +37,9 @@ from rusd.storage.verification import verify_database
 from rusd.storage.wal import Wal
 
 UNCONFIRMED_FILE: Final = "UNCONFIRMED"
-"""An empty file in the directory of a received database, until every voter has agreed with it."""
+"""The name of an empty file that marks a received database until a comparison has shown that every
+voter has the same data (`rusd.maintenance.summary_check`).
+"""
 _SYNC_INTERVAL_BYTES: Final = 4 << 20
 """A file that is being received is fsynced after every this many bytes. That limits the dirty data
 behind which a WAL fsync on the same disk can queue.
@@ -150,7 +152,9 @@ class StagingDir:
             while len(self._pending_syncs) > max_pending:
                 self._pending_syncs.pop(0).result()
         except OSError:
-            # Such a file reads correctly from the page cache, but no later fsync makes it durable.
+            # A file whose fsync failed still reads correctly from the page cache, but no later
+            # fsync makes it durable. Forget all received files, so that a retry transfers them
+            # again.
             self._complete_files.clear()
             raise
 
@@ -176,7 +180,8 @@ class StagingDir:
         or if its feature level is unsupported. Raises CorruptBackendError if it is corrupt, and
         OSError if it cannot be opened.
         """
-        # The transfer's checksums were computed from the sender's files, corrupt or not.
+        # Verify RocksDB's own checksums. The transfer's checksums show only that the files match
+        # the sender's, which may themselves be corrupt.
         verify_database(self.directory)
         replace_file(self.directory / UNCONFIRMED_FILE, "")
         engine = Engine(self.directory.parent, self.directory, is_small=is_small)
@@ -184,7 +189,8 @@ class StagingDir:
             self._adopt_feature_level(engine)
             batch = new_batch()
             batch.put(*cluster_row)
-            batch.delete(DURABLE_LOG_POSITION_ROW)  # it describes the sender's WAL
+            # This row records how far the sender's WAL was fsynced, which is wrong for this member.
+            batch.delete(DURABLE_LOG_POSITION_ROW)
             engine.tables.write(batch)
             engine.flush()
             prepared = StagedKeyspace(engine)
@@ -221,7 +227,8 @@ class StagedKeyspace:
     def __init__(self, engine: Engine) -> None:
         self.engine = engine
         state = engine.tables.state
-        # The clock is a dummy, because only the checkpointed TTLs are used.
+        # This lessor only carries the snapshot's leases and their stored TTLs to the member's own
+        # lessor. It never expires a lease, so its clock is a dummy.
         self.lessor = Lessor(lambda: 0.0)
         self.lessor.load(scan_prefix(state, ROW_PREFIX))
         self.keyspace = Keyspace(engine.tables, self.lessor)
@@ -231,7 +238,9 @@ class StagedKeyspace:
     def close(self) -> None:
         """Closes the database and frees its memory. Blocks, so call it on a worker thread."""
         self.keyspace.free_index()
-        with suppress(Exception):  # if a compaction is running, it closes afterwards
+        # Closing can fail while a RocksDB compaction is running. The database then closes after the
+        # compaction, so the error is ignored.
+        with suppress(Exception):
             self.engine.close()
         del self.engine, self.keyspace, self.lessor
 
@@ -260,8 +269,9 @@ class StagedSnapshot:
         """
         index = self.snapshot.index
         term = self.snapshot.term
-        # The order matters. After a crash in between, the keyspace is ahead of the WAL, and only
-        # the snapshot record tells `Wal.finish_interrupted_reset` that this is not corruption.
+        # Record the snapshot in the WAL before switching databases. A crash before the reset leaves
+        # the database ahead of the WAL, and only that record tells `Wal.finish_interrupted_reset`
+        # that this is not corruption.
         wal.record_snapshot(index, term)
         set_current_database(self._directory)
         wal.reset(index, term)
