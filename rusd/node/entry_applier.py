@@ -109,9 +109,9 @@ class EntryApplier:
         persisted = self._raw.persisted_index
         keyspace = self._applier.keyspace
         if entry.index > persisted:
-            # The entry is committed, but not yet fsynced to this member's WAL. Record how far the
-            # WAL is durable, or after a crash recovery would take a backend that is ahead of the
-            # WAL for data loss.
+            # The entry is committed, but not yet fsynced to this member's WAL, so the backend gets
+            # ahead of the WAL. Record how far the WAL is durable. Without that record, recovery
+            # after a crash would conclude that the WAL has lost data, and fail.
             keyspace.set_durable_log_position(DurableLogPosition(persisted, entry.term))
         elif keyspace.durable_log_position is not None:
             keyspace.set_durable_log_position(None)

@@ -51,8 +51,9 @@ def configure_grpc() -> None:
     """Sets grpcio's options for a member's process. Call it before importing grpcio."""
     # Silence grpcio, whose plain-text log lines would break the member's JSON log.
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
-    # uvloop forks to start a worker. grpcio's fork handlers would start threads in the child, which
-    # abort it once their descriptors are closed (https://github.com/grpc/grpc/issues/43055).
+    # Turn off grpcio's fork handlers. uvloop forks to start a worker process, and the handlers
+    # would start threads in the child, which abort the child once their descriptors are closed
+    # (https://github.com/grpc/grpc/issues/43055).
     os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 
 
@@ -90,8 +91,8 @@ async def _open_channel(endpoint: str, options: Options) -> "GrpcChannel":
     from rusd.client.dialing import channel_arguments
 
     addresses = await _look_up_endpoint(endpoint, options)
-    # Build the arguments on a thread of their own. If that blocks, it must not occupy a thread of
-    # the event loop's default executor, which disk I/O may need.
+    # `channel_arguments` reads TLS files and may block on the network. Run it on a thread of its
+    # own, because disk I/O may need the threads of the event loop's default executor.
     thread = ThreadPoolExecutor(1, "dial")
     arguments = thread.submit(channel_arguments, endpoint, options, *addresses)
     thread.shutdown(wait=False)

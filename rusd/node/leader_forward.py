@@ -37,8 +37,8 @@ async def call_leader(
         raise
     finally:
         replica.on_leader_change.remove(cancel)
-        # Break a reference cycle: these variables refer to the task, and the traceback of the
-        # task's cancellation refers to this frame.
+        # Break a reference cycle, which only the garbage collector could free: these variables
+        # refer to the task, and the traceback of the task's cancellation refers to this frame.
         del scope, cancel
 
 

@@ -205,8 +205,8 @@ class LeaseExpirer:
         return self._replica.is_ready_leader and self._role.is_writable
 
     def _on_role_change(self) -> None:
-        # While this cluster was a standby or fenced, renewals went to the other cluster or had to
-        # wait. The local expiry times are therefore outdated, so restart them when writes resume.
+        # While this cluster was a standby or fenced, it served no renewals, so its expiry times are
+        # outdated. Restart every TTL when it becomes the primary, or live leases would expire.
         if self._role.is_writable and not self._was_writable:
             self._restart_leases()
         self._was_writable = self._role.is_writable

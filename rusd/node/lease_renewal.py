@@ -277,7 +277,7 @@ class LeaseRenewer:
     async def _query_locally(self, body: bytes) -> bytes:
         return await run_steps(self._serve_time_to_live(self._replica.id, body))
 
-    # The leader's side.
+    # Serving renewals and TTL queries on the leader.
 
     def _serve_renew(self, member: int, body: bytes) -> Steps[bytes]:
         term, *leases = _unpack_int64s(body)
@@ -294,9 +294,9 @@ class LeaseRenewer:
             if not self._is_confirmed_by(member, term):
                 yield from self._confirm_leadership()
             if not self._role.is_writable:
-                # This cluster is fenced or a standby, so it must not renew. The cluster that takes
-                # over may already be counting down these leases, and would not learn of a renewal
-                # here.
+                # This cluster is not the primary (it is a standby, or fenced for a takeover), so it
+                # must not renew. The cluster that takes over may already be counting down these
+                # leases, and would not learn of a renewal here.
                 return _INT64_STRUCT.pack(NOT_PRIMARY_TTL) * len(leases)
             waiters = []
             for lease in remaining:
@@ -333,11 +333,12 @@ class LeaseRenewer:
         """
         replica = self._replica
         raw = replica.raw
-        # Safety: a committed entry that is not yet applied may revoke the lease, and the client
-        # would be told that a revoked lease was renewed.
+        # Safety: require that all committed entries are applied. An unapplied one may revoke the
+        # lease, and the client would be told that a revoked lease was renewed.
         is_current = replica.is_ready_leader and replica.applied_index >= raw.commit
-        # Safety: a deposed leader must not renew a lease, because its successor would not know. A
-        # request in the leader's term rules that out if the sender and the leader form a quorum.
+        # Safety: a deposed leader must not renew a lease, because its successor would not know. If
+        # the sender was still in this leader's term and the two form a quorum, no successor had
+        # been elected when the request was sent.
         return is_current and raw.is_leader_confirmed_by(member, term)
 
     def _confirm_leadership(self) -> Steps[None]:
@@ -346,8 +347,9 @@ class LeaseRenewer:
         """
         if not self._reads.is_open:
             yield from wait_for(partial(self._reads.wait, ReadScope.LIVENESS))
-        # Safety: the read index may have come from a previous leader, which then committed a
-        # revocation. Only a leader that has applied an entry of its own term is sure to know of it.
+        # Safety: the ReadIndex above may have been confirmed by a previous leader, which could then
+        # have committed a lease revocation. So require that this member is the leader and has
+        # applied an entry of its own term, and with it all earlier entries.
         if not self._replica.is_ready_leader:
             raise LeaderChangedError
 

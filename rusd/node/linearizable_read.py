@@ -249,8 +249,8 @@ class ReadIndexBatcher:
         # could miss an acknowledged write.
         while waiting and waiting[0].index <= index:
             reads = waiting.pop(0).reads
-            # The list is empty if `_release_keyless` has just taken all of its reads and is still
-            # running their callbacks. There is no latency to record then.
+            # `reads` is empty if `_release_keyless` has already released them all, as reads that
+            # need not wait for writes of keys. There is then no latency to record.
             if reads:
                 self.read_latency.observe(self._loop.time() - reads[0].queued_at)
             self._complete_reads(reads, None)

@@ -110,8 +110,8 @@ class OutageMonitor:
                 is_leader=self._replica.is_leader,
             )
             # Read the clocks again if reading them took long. A CPU-starved thread is often
-            # preempted between two of them. Its wait for a CPU would then count for the wrong poll,
-            # and the next delay would be blamed on a suspended process.
+            # preempted between two readings. Its wait for a CPU would then be counted in the wrong
+            # polling interval, and the log would blame the next delay on a suspended process.
             if environment.now() - sample.at < _MAX_SAMPLE_S:
                 break
         return sample

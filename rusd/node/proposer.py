@@ -14,9 +14,9 @@ The model: a request passes through up to three places.
 3. A batch is *in flight* (`PendingProposals`) from its proposal, which a follower forwards to the
    leader, until this member applies it. `EntryApplier` then responds to its requests.
 
-The *cost* of a request is the estimated time to apply it. A batch is limited to a cost of 10 ms,
-and no batch is proposed while those in flight cost 25 ms or more, so the log never holds much
-unapplied work. If batches take much longer than estimated, the estimates are scaled up.
+The *cost* of a request is the estimated time to apply it. A batch of several requests costs at most
+10 ms, and no batch is proposed while those in flight cost 25 ms or more, so the log never holds
+much unapplied work. If batches take much longer than estimated, the estimates are scaled up.
 
 A request is applied at most once. It is proposed again only when an entry of a later term proves
 that its batch can no longer commit. See `rusd.node.replica` for the other durability invariants.
@@ -259,8 +259,9 @@ class Proposer:
         while True:
             request = self._backlog.shed()
             if request is not newest and _is_periodic_checkpoint(request):
-                # Never reject a queued lease checkpoint: the lessor would count it as pending until
-                # the leader changes. Put it back, and reject the new request instead.
+                # Never reject a queued lease checkpoint: the lessor would go on waiting for it, and
+                # would not checkpoint those leases again until the leader changes. Put the
+                # checkpoint back, and reject the new request instead.
                 self._backlog.extend([request], request.arrived_at)
                 (request,) = self._backlog.remove(lambda each: each is newest)
             missing_bytes -= len(request.message)
@@ -350,8 +351,9 @@ class Proposer:
                 if each is not waiter
             }
             self._check_idle()
-            # The error's traceback references this frame. Break the cycle, which only the garbage
-            # collector could free.
+            # If the change failed, the future `done` holds the error, whose traceback references
+            # this frame and its variables. Break that cycle, which only the garbage collector could
+            # free.
             del done, waiter
 
     def _propose_conf_change(self, waiter: PendingConfChange) -> None:
@@ -569,8 +571,9 @@ class Proposer:
             self._backlog.charge_measured(batch.requests[number], times[number + 1] - times[number])
         is_slow = cpu_s > 4 * self.limits.max_batch_cost_s
         if is_slow or self._slowdown > 1:
-            # `_slowdown` scales the cost estimates. Move it towards the measured ratio in limited
-            # steps, because one garbage collection or one cheap batch proves little.
+            # `_slowdown` scales the cost estimates. Move it towards this batch's ratio of measured
+            # to estimated time, but in limited steps: one garbage collection or one cheap batch
+            # proves little about the next batches.
             highest = min(self._slowdown * (4 if is_slow else 0.95), _MAX_SLOWDOWN)
             self._slowdown = max(1.0, self._slowdown / 2, min(cpu_s / batch.cost_s, highest))
         self.schedule_flush()
@@ -681,8 +684,9 @@ class Proposer:
         # Only requests in the backlog have an arrival time, so move the queue there first.
         self._move_to_backlog()
         if self._backlog.count and self._backlog.earliest_arrival < cutoff:
-            # Queued periodic lease checkpoints never time out. The lessor counts each as pending
-            # until it is applied or the leader changes, so dropping one would corrupt that count.
+            # Periodic lease checkpoints, which log the leases' remaining TTLs, never time out in
+            # the queue. The lessor would go on counting a dropped one as pending, and would not
+            # checkpoint those leases again until the leader changes.
             expired = self._backlog.remove(
                 lambda each: each.arrived_at < cutoff and not _is_periodic_checkpoint(each)
             )
@@ -744,7 +748,8 @@ def _with_identities(batch: list[EntryRequest]) -> list[EntryRequest]:
     last: AuthIdentity | None = MEMBER_IDENTITY
     last_message = b""
     for request in batch:
-        # A request accepted before auth was enabled carries no identity: treat it as anonymous.
+        # A request accepted before auth was enabled has the identity None. It is recorded as
+        # anonymous, so that it does not run as the user of the preceding request.
         identity = request.caller.identity
         if identity is not last or not last_message:
             last = identity

@@ -104,9 +104,9 @@ def recover(
             raise
         log.warn("continuing without the WAL; the latest writes may be lost", error=error)
         _discard_wal(wal, keyspace, engine)
-    # Safety: a large delete writes its events ahead, at the next revision, and a crash may have
-    # interrupted it. If its log entry was lost, those events would become part of an unrelated
-    # write. If the entry survived, applying it writes them again.
+    # Safety: a large delete writes its delete events in advance, under the next revision, and a
+    # crash may have interrupted it. Remove those events: if the delete's log entry was lost, they
+    # would become part of an unrelated write. If not, applying the entry writes them again.
     keyspace.discard_staged_deletes()
     _restore_applied_term(wal, keyspace.consistent_index.term)
     applier = Applier(keyspace, lessor, membership, InternalErrorReporter(log, now).report)
@@ -261,8 +261,9 @@ def _load_raft_state(wal: Wal, applier: Applier, limits: ReplicationLimits) -> I
     # A nonzero `requests` means that the entry after `index` is partly applied. That entry was
     # therefore committed, even if the stored commit index is older.
     following = next(wal.entries(index), None) if requests else None
-    # Safety: if an earlier crash lost the partly applied entry, a deposed leader's first entry (an
-    # EPOCH entry) may have taken its index. That one must not be taken for committed.
+    # Safety: if an earlier crash lost the partly applied entry from the WAL, a deposed leader may
+    # have put its first entry (of kind EPOCH) at that index. An EPOCH entry has no requests, so it
+    # cannot be the partly applied one, and must not be marked as committed.
     is_partly_applied = following is not None and following.kind != EntryKind.EPOCH
     commit = max(state.commit, index + (1 if is_partly_applied else 0))
     return InitialState(

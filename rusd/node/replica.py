@@ -230,7 +230,7 @@ class Replica:
         if self._tick_seconds:
             self._tick_timer = self.loop.call_at(self._next_tick_at, self._tick)
 
-    # State.
+    # The replica's current state, as read-only properties.
 
     @property
     def id(self) -> int:
@@ -306,7 +306,7 @@ class Replica:
         """Whether a snapshot is being installed."""
         return self._is_installing_snapshot
 
-    # Input for the core.
+    # Input for the Raft core: messages, ticks and reports about peers.
 
     def receive(self, messages: Sequence[Message]) -> None:
         """Passes messages from peers to the Raft core and processes the result."""
@@ -409,8 +409,9 @@ class Replica:
         lag = now - self._next_tick_at
         self.loop_lag.observe(max(0.0, lag))
         self.late_heartbeats += lag > self._tick_seconds and self.is_leader
-        # Skip the ticks missed during a process pause or a busy loop. Messages from peers may be
-        # waiting to be read, so catching up could start a needless election.
+        # Skip the ticks missed while the process was suspended or the loop was busy. The leader's
+        # heartbeats may be waiting unread, so making up those ticks at once could expire the
+        # election timer and start a needless election.
         self._next_tick_at = max(
             self._next_tick_at + self._tick_seconds, now + self._tick_seconds / 2
         )
@@ -449,7 +450,7 @@ class Replica:
         for callback in self.on_disk_full_change:
             callback()
 
-    # Processing the core's output.
+    # Processing the Raft core's output: WAL writes, messages and committed entries.
 
     def run(self) -> None:
         """Processes the Raft core's output and applies committed entries until both are exhausted.
@@ -583,7 +584,8 @@ class Replica:
                 # `wal.hard_state` shows only synced writes. Sync first, or the next line could undo
                 # a commit index that an earlier job has buffered.
                 wal.sync()
-                # Safety: keep the old commit index, or after a crash it could point beyond the log.
+                # Safety: keep the old commit index until the snapshot is installed. After a crash,
+                # the new one could point beyond the end of the old log.
                 wal.write((), hard_state._replace(commit=wal.hard_state.commit))
             staged.install(wal)
             wal.write(entries, hard_state)

@@ -30,10 +30,9 @@ class WalReader:
                 self._thread, self._wal.read_committed, start, raw.first_index - 1
             )
         except Exception as error:
-            # Catch every error, because the Raft core must get a result. Otherwise the follower
-            # would wait for these entries forever.
-            # If the entries are no longer retained, their WAL segment may have been deleted on
-            # purpose, and the failed read is no error.
+            # Catch every error, because the follower would wait forever if the Raft core got no
+            # result. The failure is expected if the entries were released meanwhile, because their
+            # WAL segment may be deleted. Otherwise, fall back to snapshots.
             if start >= raw.first_retained_index:
                 self._log.warn("failed to read the WAL; followers get a snapshot", error=error)
                 raw.release(raw.first_index - 1)

@@ -50,8 +50,8 @@ def _flow(request: EntryRequest) -> Flow:
     if request.kind == RequestKind.LEASE_CHECKPOINT or request.caller.identity is MEMBER_IDENTITY:
         return _MEMBER_FLOW
     if request.kind == RequestKind.AUTHENTICATE:
-        # A login has no identity yet, so queue it under the user that it names. As an anonymous
-        # request, it would give that user a second share of the fair queue.
+        # The fair queue gives each pair of user and address one share. A login has no identity yet,
+        # so use the user that it names, or that client would get a second, anonymous share.
         return request.parsed.user, request.caller.remote
     return flow_of(request.caller)
 

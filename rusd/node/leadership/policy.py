@@ -84,12 +84,14 @@ _RULES: Final = {
     TransferReason.CORRUPTION: _Rule("has corrupt data"),
     TransferReason.DISK_FULL: _Rule("has a full disk"),
     TransferReason.DISK_STALL: _Rule("has a stalled disk"),
-    # A standby's leader waits 5 s before it yields. That is longer than an election in the source
-    # cluster, and than the other voters need to notice that they cannot reach the source either.
+    # In a standby cluster, a leader that cannot reach the source cluster yields only after 5 s. By
+    # then an election in the source is over, and if the source is down, the other voters have
+    # noticed that too, so no pointless transfer happens.
     TransferReason.STANDBY_SOURCE: _Rule("cannot reach the other cluster", 5.0),
     TransferReason.ARCHIVE_ACCESS: _Rule("cannot write the archive"),
-    # A follower only reads from the archive's store, so it cannot tell when its writes would work
-    # again. A leader that yields for write errors therefore has a cool-down of an hour.
+    # A follower only reads from the backup archive, so it cannot tell when its writes would work
+    # again. A leader that yields for write errors is therefore in a cool-down for an hour, in which
+    # it gets the leadership back only for another, urgent reason.
     TransferReason.ARCHIVE_ERRORS: _Rule("cannot write the archive", min_cooldown_s=3600.0),
     # The leader waits 6 s before it yields, which is longer than the peer transport needs to
     # replace a stuck connection. A stall that reconnecting cures then causes no transfer.
@@ -489,8 +491,9 @@ class LeadershipPolicy:
             with suppress(LeaderTransferError, TimeoutError):
                 async with asyncio.timeout(self._links.stall_timeout_s):
                     await self._transfer.transfer_to(target, explanation)
-        # Losing the leadership would have cancelled this task, so this member is still the leader.
-        # Its bad links keep the target from catching up, so step down without waiting.
+        # Losing the leadership would have cancelled this task, so the transfer failed or was
+        # skipped. If the reason is this leader's bad links, the target cannot catch up over them,
+        # so step down and tell the target to campaign anyway.
         if reason in (TransferReason.NO_PROGRESS, TransferReason.SLOW_LINKS):
             self._replica.raw.step_down(target, explanation.encode())
             self._replica.run()

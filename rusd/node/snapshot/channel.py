@@ -136,8 +136,8 @@ class SnapshotChannel:
             work.exception()
             raise
         finally:
-            # The error's traceback references this frame. Break the cycle, or only the garbage
-            # collector could free everything that the work used.
+            # If the work failed, the future holds the error, whose traceback references this frame.
+            # Break the cycle, or only the garbage collector could free what the work used.
             del work
 
     def abort(self) -> None:

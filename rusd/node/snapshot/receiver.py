@@ -127,7 +127,8 @@ class SnapshotReceiver:
         finally:
             stats.in_flight -= 1
             if member not in self._membership.members and not stats.in_flight:
-                # Keep no statistics for non-members, because there could be any number of such IDs.
+                # Keep no statistics for a sender that is not a member. There could be any number of
+                # such IDs, so the table would grow without bound.
                 self.transfers.pop(member, None)
 
     async def _receive(
@@ -139,7 +140,7 @@ class SnapshotReceiver:
             raise PeerProtocolError(f"unexpected snapshot frame of kind {kind}")
         if self._stopped:
             raise protocol.SnapshotError("the receiver is stopping")
-        # Decode on a thread, because a manifest may list many files.
+        # Decode on a thread, because a manifest of many files would block the event loop.
         manifest = await self._run_in_thread(partial(protocol.decode_manifest, payload))
         message = manifest.message
         snapshot = message.snapshot
