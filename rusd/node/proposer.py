@@ -569,12 +569,13 @@ class Proposer:
         """
         for number in range(len(times) - 1):
             self._backlog.charge_measured(batch.requests[number], times[number + 1] - times[number])
-        is_slow = cpu_s > 4 * self.limits.max_batch_cost_s
+        is_slow = cpu_s > _SLOW_BATCH_FACTOR * self.limits.max_batch_cost_s
         if is_slow or self._slowdown > 1:
             # `_slowdown` scales the cost estimates. Move it towards this batch's ratio of measured
             # to estimated time, but in limited steps: one garbage collection or one cheap batch
             # proves little about the next batches.
-            highest = min(self._slowdown * (4 if is_slow else 0.95), _MAX_SLOWDOWN)
+            step = _MAX_SLOWDOWN_GROWTH if is_slow else _SLOWDOWN_DECAY
+            highest = min(self._slowdown * step, _MAX_SLOWDOWN)
             self._slowdown = max(1.0, self._slowdown / 2, min(cpu_s / batch.cost_s, highest))
         self.schedule_flush()
 
@@ -731,6 +732,16 @@ _TIMER_RESOLUTION_S: Final = 0.001
 spin.
 """
 
+_SLOW_BATCH_FACTOR: Final = 4
+"""A batch is slow if its CPU time exceeds this multiple of `max_batch_cost_s`. Only a slow batch
+scales up the cost estimates, so that ordinary variation does not shrink the batches.
+"""
+_MAX_SLOWDOWN_GROWTH: Final = 4.0
+"""The largest factor by which one slow batch scales up the cost estimates."""
+_SLOWDOWN_DECAY: Final = 0.95
+"""A batch that is not slow multiplies the scale of the estimates by at most this factor, so that
+the scale returns to 1 once batches stop being slow.
+"""
 _MAX_SLOWDOWN: Final = 1000.0
 """The largest factor by which measurements may scale up the cost estimates."""
 

@@ -33,6 +33,8 @@ _DELETE_RETRY_INTERVAL_S: Final = 0.25
 """The interval between attempts to delete a replaced or discarded database that readers still keep
 open.
 """
+_KEEPALIVES_PER_STALL_TIMEOUT: Final = 20
+"""How many keepalives are sent per stall timeout, so that a few late ones cause no timeout."""
 
 
 class SnapshotReceiver:
@@ -204,7 +206,8 @@ class SnapshotReceiver:
             )
             # Send keepalives from the start. On a slow link, the sender starts waiting for the
             # final DONE frame long before its last chunks have arrived, and would time out.
-            keepalive_task = self._tasks.start(_send_keepalives(writer, self._stall_timeout_s / 20))
+            interval_s = self._stall_timeout_s / _KEEPALIVES_PER_STALL_TIMEOUT
+            keepalive_task = self._tasks.start(_send_keepalives(writer, interval_s))
             try:
                 checksums = await channel.wait_for_worker(run(_receive_chunks, staging, channel))
                 await run(staging.finish, checksums)
