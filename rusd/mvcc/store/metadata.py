@@ -41,14 +41,15 @@ class ConsistentIndex(NamedTuple):
 
 
 class DurableLogPosition(NamedTuple):
-    """The index and term of the last entry fsynced to a member's WAL.
+    """How far a member's WAL is fsynced, and which term the backend has reached beyond that.
 
     It is stored in the backend while the member applies committed entries ahead of its own fsync.
     """
 
     last_index: int
+    """The index of the last entry that was fsynced to the WAL."""
     term: int
-    """The term of the entry at `last_index`."""
+    """The term of the entry that was being applied, which comes after `last_index`."""
 
 
 class StoreMetadata(NamedTuple):
