@@ -109,9 +109,9 @@ class LeaseService:
 
     def rpcs(self) -> list[Rpc]:
         """Returns the service's RPCs."""
-        # These two reads set no `scope`, so the pipeline does not wait for ReadIndex. A standby
-        # cluster's leases belong to its primary cluster, so `PrimaryLeases` does that wait itself,
-        # in whichever cluster is the primary.
+        # A `Read` without a `scope` does not wait for ReadIndex before it executes. These two wait
+        # later, in the `PrimaryLeases` object that serves them: in an ordinary cluster that asks
+        # this cluster, but in a standby cluster it asks the primary one, which owns the leases.
         ttl_read: Read[LeaseTimeToLiveRequest] = Read(
             parse=LeaseTimeToLiveRequest.FromString,
             execute=self._time_to_live,

@@ -378,9 +378,10 @@ class Applier:
         requests = context.requests
         responses = self.keyspace.responses
         if keys := self._uncached_keys(context):
-            # Prefetch values only before the entry's first request. Waiting for the disk writes the
-            # pending batch, so between requests this member's cache would decide where a batch
-            # ends. `_undo_request` applies requests again, and could not reproduce those ends.
+            # Prefetch values only before the entry's first request. Unwritten changes must go to
+            # RocksDB before each wait for the disk. With waits between requests, this member's
+            # cache would decide which requests share a RocksDB write batch, and `_undo_request`,
+            # which applies requests again, could not reproduce that grouping.
             for wait in load_values(self.keyspace, keys):
                 if self.keyspace.has_unwritten_changes:
                     self._write_partial_entry(context.log_index, context.applied_count)

@@ -273,10 +273,9 @@ class BackupChain:
                     if reached >= manifest.sequence:
                         self.last_header = header
                         if target.is_reached(header):
-                            # If the timestamps have jumped past the target time, the clock may have
-                            # been wrong. Continue until they have advanced by the same amount
-                            # again, so that `_has_clock_jumped_back` can see if the clock was set
-                            # back.
+                            # A timestamp far past the target time may come from a wrong clock.
+                            # If it is N ms past the target, read on until 2N ms past it, so that
+                            # `_has_clock_jumped_back` sees a correction of the clock in that time.
                             horizon = horizon or 2 * header.time - (target.time_ms or header.time)
                             if header.time >= horizon:
                                 break

@@ -345,7 +345,8 @@ class RemoteMember:
         requests = (rpc.LeaseTimeToLiveRequest(ID=lease) for lease in sorted(leases))
         found = await call_each(partial(self.call, methods.TIME_TO_LIVE), requests)
         # A lease exists if it has a granted TTL. The remaining TTL cannot tell, because it is also
-        # negative for an overdue lease that a fenced etcd cannot revoke.
+        # negative for an overdue lease that etcd cannot revoke while the promotion of a standby
+        # has made it reject writes.
         return {each.ID: each for each in found if each.grantedTTL}
 
     async def renew_leases(self, leases: Collection[int]) -> dict[int, int]:
