@@ -134,8 +134,8 @@ class _CallTask:
             await self._handler(self._client, request, self._send)
             status = None
         except LocalCallError as error:
-            # As in etcd, a failed in-process KV, Lease or Watch call reaches the client with its
-            # message, but with the gRPC code UNKNOWN.
+            # As in etcd, an error of the handler, such as a failed in-process KV, Lease or Watch
+            # call, reaches the client with its message, but with the gRPC code UNKNOWN.
             status = Status(Code.UNKNOWN, str(error))
         except asyncio.CancelledError:
             # Do not re-raise the cancellation. The task would store the exception, and in Python

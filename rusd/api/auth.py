@@ -311,7 +311,8 @@ class AuthService:
                 raise AuthFailedError
             revision = availability.outdated_passwords_revision or self._auth_store.revision
         if self._password_hash(name) != hashed:
-            # The password was changed during the waits above, so the verified one is the old one.
+            # The password was changed or the user was deleted during the waits above, so the
+            # verified password is no longer valid.
             raise AuthFailedError
         return hashed, revision
 

@@ -121,9 +121,9 @@ async def wait_until_first(client: LocalClient, waiter: LockWaiter) -> rpc.Respo
         await leave_queue(client, waiter)
         raise
     except asyncio.CancelledError:
-        # The client has gone. `leave_queue` starts deleting its key in the background, and is not
-        # awaited. Waiting would keep this task, and with it the client's request, in memory,
-        # although the memory budget no longer counts that request.
+        # The call has ended, usually because its client has gone. `leave_queue` starts deleting the
+        # waiter's key in the background, and is not awaited. Waiting would keep this task, and with
+        # it the client's request, in memory, although the memory budget no longer counts that.
         leave_queue(client, waiter)
         raise
 

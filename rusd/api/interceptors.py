@@ -239,8 +239,8 @@ class AdmissionInterceptor:
         self._pending_streams.add(pending)
 
     def _hold(self, admit: Callable[[], None], reject: Callable[[], None]) -> None:
-        """Holds a call that the cluster's role does not allow yet, until the role changes or
-        `HOLD_TIMEOUT_S` has passed. Go's client would not retry a write that is rejected at once.
+        """Holds a call that the cluster's role does not allow yet, until that may have changed but
+        at most for `HOLD_TIMEOUT_S`. Go's client would not retry a write that is rejected at once.
         """
         self._held.append((admit, reject))
         if self._hold_timer is None:

@@ -109,9 +109,9 @@ class LeaseService:
 
     def rpcs(self) -> list[Rpc]:
         """Returns the service's RPCs."""
-        # A `Read` without a `scope` does not wait for ReadIndex before it executes. These two wait
-        # later, in the `PrimaryLeases` object that serves them: in an ordinary cluster that asks
-        # this cluster, but in a standby cluster it asks the primary one, which owns the leases.
+        # A `Read` without a `scope` does not wait for ReadIndex before it executes. If these two
+        # must wait, they do so later, in `PrimaryLeases`: in an ordinary cluster that asks this
+        # cluster, but in a standby cluster it asks the primary one, which owns the leases.
         ttl_read: Read[LeaseTimeToLiveRequest] = Read(
             parse=LeaseTimeToLiveRequest.FromString,
             execute=self._time_to_live,
@@ -326,7 +326,7 @@ class KeepAliveStream:
         except AuthError:
             self.finish(errors.LOGIN_EXPIRED)
 
-    # If a lease checkpoint in the Raft log has reduced a lease's remaining TTL, a renewal must
+    # If an applied or pending lease checkpoint reduces a lease's remaining TTL, a renewal must
     # first commit another checkpoint that restores the full TTL. The next three methods implement
     # `Responder` to receive that proposal's outcome. Their tag is the lease ID.
 

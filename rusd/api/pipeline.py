@@ -2,8 +2,9 @@
 
 A request may have to wait for ReadIndex, for its client to read, for event loop time, for the disk
 and for memory. During any of these waits, the client may cancel the call or the user may lose a
-permission. If each RPC handled that itself, they would disagree, so all share one path (decision
-0022). Only point gets and writes of a known cost take shortcuts (`api/kv.py`).
+permission. If each RPC handled that itself, they would disagree, so they share one path (decision
+0022). Point gets and writes of a known cost take shortcuts (`api/kv.py`), and some RPCs, such as
+Status and Watch, do not use this path.
 
 `Pipeline._serve_read` and `Pipeline._serve_write` are that path, with numbered steps. They are
 generators (`runtime/steps.py`) that yield where they wait, so a call that need not wait runs
@@ -21,7 +22,8 @@ For example, a client sends a linearizable Range of many keys to a follower. Its
 1. The call waits for the read barrier: ReadIndex, and this member applying the log up to there.
 2. If auth is enabled, the user's permission for the range is checked.
 3. If the connection is already building 8 large responses, the call waits for one of them.
-4. If this event loop iteration's 4 ms are used up, the call waits for its turn.
+4. If other calls are queued, or have used up their share of this event loop iteration (at most
+   5 ms), the call waits for its turn.
 5. The read starts at revision 500, and estimates its size from its first 16 KiB. Reservations may
    fill only 208 MiB of the budget, so the read drops what it has built and waits. Once the usage is
    down to 108 MiB, it gets its 100 MiB. The permission is checked again, and the read starts over
@@ -463,8 +465,8 @@ class Pipeline:
             client.fail(tag, errors.MALFORMED_REQUEST)
             return
         if (rejection := read.validate(request)) is not None:
-            # As in etcd, an invalid token is reported in preference to an invalid request. This
-            # matters only for a unary Range: all other calls had their token checked on arrival.
+            # As in etcd, a unary call reports an invalid token in preference to an invalid request.
+            # This matters only for Range: other unary reads had their token checked on arrival.
             is_unary = not isinstance(client, StreamedCall)
             if is_unary and self.authenticator.has_invalid_token(client, head):
                 rejection = errors.INVALID_AUTH_TOKEN

@@ -5,8 +5,9 @@ is `[job ID, whether the password matches]` for a hash, `[job ID, new hash]` for
 ID, null, message]` for an error. A line `[]` means that a thread is ready for another job. The
 process exits when stdin closes, that is, when the member exits.
 
-Only failed password checks are throttled. Successful checks cannot become a flood, because the
-member caches a password that has matched. They must be fast when many different users log in.
+Only failed password checks are throttled. Successful checks must be fast when many different users
+log in. They cannot become a flood, because the member caches a password that has matched. The
+exception is a standby cluster whose passwords may be outdated, which skips that cache.
 
 bcrypt runs in its own process, because threads inside the member would stall its event loop on a
 busy machine. When such a thread requests the GIL, the event loop releases it and waits until the

@@ -249,7 +249,7 @@ class PasswordHasher:
 
     def _record_login(self, job: _HashJob, *, is_match: bool) -> None:
         # Safety: return before caching a password that bcrypt has rejected. A later login with a
-        # cached password succeeds without any further check.
+        # cached password can succeed without a bcrypt check.
         if not is_match:
             self._failing_sources.add(str(job.source), None)
             self._login_jobs.charge(job.source, _FAILURE_COST_S)

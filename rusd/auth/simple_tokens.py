@@ -33,7 +33,7 @@ _TOKEN_BYTES: Final = 560
 
 When the tokens fill their share of the member's memory, the least recently used token of the user
 with the most tokens is evicted. So a client that logs in for every request cannot evict the tokens
-of other users.
+of users who have fewer.
 """
 _MAX_PURGED_PER_LOGIN: Final = 100
 """How many expired tokens one login removes at most. A flood of logins can leave so many that

@@ -445,9 +445,9 @@ class _UnaryResponder:
             steps = to_json_body(self._response_type, result)
             self._gateway.encode(self._exchange, len(result), steps, self._send_ok)
             return
-        # A connection may build only a few large responses at once, and this call has one of those
-        # slots. Free the slot before sending in chunks, or the connection could deadlock: the
-        # client may read this response only after another one that is waiting for the slot.
+        # An HTTP/2 connection may build only a few large responses at once, and this call may have
+        # one of those slots. Free it before sending in chunks, or the connection could deadlock:
+        # the client may read this response only after another one that is waiting for the slot.
         self._release_slot()
         self._reservation.set_client_paced(is_paced=True)
         self._exchange.begin(200, (_JSON_CONTENT_TYPE_HEADER, *_OK_HEADERS))
@@ -480,8 +480,8 @@ class _UnaryResponder:
     def closed(self) -> None:
         self._release_slot()
         # Release the response's memory here only if `_chunks` is set, which means that the response
-        # is waiting for the client to read. While a chunk is being converted to JSON, `_chunks` is
-        # None, and the memory is released when that conversion finishes.
+        # is waiting for the client to read. While the response or a chunk of it is being converted
+        # to JSON, `_chunks` is None, and the memory is released when that conversion finishes.
         if self._chunks is not None:
             self._release()
         if self.call is not None:
@@ -514,7 +514,9 @@ class _StreamResponder:
         are reserved for it.
         """
         self._reservation = gateway.hold(exchange, 0)
-        """The memory of those messages and of the one being converted, including their JSON."""
+        """The memory of those messages and of the one being converted, including the JSON of the
+        large ones.
+        """
         self._conversion: Task | None = None
         """The conversion of a large message, while it is in progress."""
         self._final_status: list[Status | None] = []

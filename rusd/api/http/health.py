@@ -205,7 +205,7 @@ class HealthChecks:
         if self._probe.has_timed_out:
             on_read(ReadTimeoutError())
         else:
-            # A LIVENESS read confirms the quorum without waiting for key writes to be applied, so a
+            # A LIVENESS read confirms the quorum, but does not wait for delayed key writes, so a
             # long write does not fail this check. But it would miss a stalled write too. So use it
             # only while `_probe` runs, whose periodic linearizable read detects stalls.
             scope = ReadScope.LIVENESS if self._probe.is_running else ReadScope.CLUSTER
