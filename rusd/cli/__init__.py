@@ -38,7 +38,7 @@ def main() -> NoReturn:
             # environment at import, and child programs must not inherit that variable.
             from rusd.cli import process
 
-            # Run the garbage collector less often. A subcommand mostly imports modules, which
+            # Run the garbage collector less often. A short subcommand mostly imports modules, which
             # leaves no garbage.
             gc.set_threshold(50_000)
             # Otherwise grpcio would log each failed TLS handshake to stderr.

@@ -47,8 +47,8 @@ _BITNAMI_SCRIPTS: Final = "/opt/bitnami/scripts/etcd/"
 _BITNAMI_AUTH_VARIABLES: Final = frozenset(
     ("ALLOW_NONE_AUTHENTICATION", "ETCD_ROOT_PASSWORD", "ETCD_ROOT_PASSWORD_FILE")
 )
-"""Bitnami's start script requires one of these variables, so each of them shows that the container
-was configured for Bitnami's image.
+"""Bitnami's start script requires one of these variables, so each of them suggests that the
+container was configured for Bitnami's image.
 """
 _BITNAMI_RESTORE_VARIABLES: Final = ("ETCD_START_FROM_SNAPSHOT", "ETCD_DISASTER_RECOVERY")
 _DIRECTORY_VARIABLES: Final = ("ETCD_CONFIG_FILE", "ETCD_DATA_DIR", "ETCD_WAL_DIR", "ETCD_NAME")
@@ -360,8 +360,8 @@ def _prepare_member(args: Sequence[str]) -> Path | None:
 def _place_restore(data_dir: str, wal_dir: str, name: str) -> tuple[str, str]:
     """Returns the data and WAL directories for a restore in the container; see `PLACE_RESTORE`.
 
-    Without --data-dir, they are the directories that a member without flags would use. If the
-    process is root, this also sets `RESTORE_OWNER`. Raises ConfigError and OSError.
+    Without --data-dir, they default to the directories that a member without flags would use. If
+    the process is root, this also sets `RESTORE_OWNER`. Raises ConfigError and OSError.
     """
     volumes = Volumes.mounted()
     if data_dir:
@@ -403,8 +403,9 @@ def _load_member_config(
 def _check_directories(
     data_dir: str, wal_dir: str, volumes: Volumes, *, is_explicit: bool = False
 ) -> None:
-    """Applies `check_persistence` to both directories. A data directory that the command line names
-    (`is_explicit`) gets only a warning, because restore drills use a scratch directory on purpose.
+    """Applies `check_persistence` to both directories. A data directory that the command line
+    names unambiguously (`is_explicit`) gets only a warning, because restore drills use a scratch
+    directory on purpose.
     """
     try:
         check_persistence("data-dir", Path(data_dir), volumes)

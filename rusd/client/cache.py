@@ -154,8 +154,8 @@ class RangeFollower:
                 timeout=timeout,
             )
         except RejectedError:
-            # The local copy's revision is compacted or in the future, so the copy cannot be
-            # confirmed.
+            # The local copy's revision is compacted or in the future, or the read was rejected for
+            # another reason, such as a missing permission. So the copy cannot be confirmed.
             return False
         return (stored.count, stored.items) == (local.count, expected)
 

@@ -120,7 +120,7 @@ def diagnose_key_types(endpoint: str, options: Options, *addresses: str) -> str:
     target, secure = options.address(endpoint)
     if not secure:
         return ""
-    # The diagnosis is optional. If it fails, the caller reports the original handshake error.
+    # The diagnosis is optional. If it fails, the caller reports its original error.
     with suppress(OSError, ValueError):
         for path in [each for each in (options.cert, options.cacert) if each]:
             found = _key_types(_read_pem(path))

@@ -131,7 +131,7 @@ STALE_TOKEN_ERRORS: Final = (
     "etcdserver: revision of auth store is old",
     USER_EMPTY,
     "etcdserver: the login has ended, log in again",
-    # etcd 3.5's Maintenance service returns the same three errors with their internal texts.
+    # etcd 3.5's Maintenance service returns the first three errors with their internal texts.
     "auth: invalid auth token",
     "auth: revision in header is old",
     "auth: user name is empty",

@@ -396,9 +396,9 @@ class ConnectionPool:
             previous = self.current
             if self.closed or not self._needs_replacement():
                 return
-            # Switch to a member that has no leader only if the current member does not respond at
-            # all. Such a member is better than none, because it still serves some calls, such as
-            # serializable reads.
+            # Switch to a member that has no leader only if there is no current member, or that one
+            # does not respond at all. A member without a leader is better than none, because it
+            # still serves some calls, such as serializable reads.
             if previous is not None and not (connection.has_leader or previous.is_unresponsive):
                 return
             self.current = connection

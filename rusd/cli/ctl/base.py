@@ -234,7 +234,8 @@ def group(
 def reject_arguments(args: Sequence[str]) -> None:
     """Raises `CommandError` if there is any positional argument.
 
-    If a member's URL were silently ignored, the command would run against localhost instead.
+    If a member's URL were silently ignored, the command would run against --endpoints instead,
+    which is localhost by default.
     """
     if args:
         raise bad_arguments_error(f'unexpected argument "{args[0]}"; members go into --endpoints')

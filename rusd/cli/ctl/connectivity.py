@@ -54,7 +54,8 @@ def dial(
             stream = context.wrap_socket(stream, server_hostname=host)
         return stream
     except (OSError, OverflowError, ValueError) as error:
-        # OverflowError and ValueError come from an invalid port or host name.
+        # OverflowError and ValueError come from an invalid port or host name. ValueError is also
+        # raised if only one of --cert and --key is set.
         if stream is not None:
             stream.close()
         raise EndpointUnreachableError(_describe_error(error, phase, target, secure)) from None

@@ -41,7 +41,7 @@ class CtlRequestError(Exception):
         super().__init__(text)
         self.text = text
         self.is_member_slow = is_member_slow
-        """Whether the request timed out although a member is reachable."""
+        """Whether the request timed out although no endpoint is unreachable or leaderless."""
 
 
 def suggest_similar(word: str, known: Iterable[str], prefix: str = "") -> str:

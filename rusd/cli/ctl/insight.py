@@ -337,8 +337,8 @@ def fetch_diff(
         except CtlRequestError as error:
             if not is_history_unavailable(error):
                 raise
-            # A compaction happened between two pages. Continue from the archive with the same two
-            # revisions as the earlier pages.
+            # If this is not the first page, a compaction happened between two pages. Continue from
+            # the archive with the same two revisions as the earlier pages.
             if request.after_key:
                 before = request.before
                 after = request.after

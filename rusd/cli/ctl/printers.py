@@ -78,8 +78,8 @@ class JsonPrinter(Printer):
     def print_response(self, response: Message, simple: SimpleFormatter) -> None:
         del simple
         document = _response_to_dict(response)
-        # With --hex, print the IDs as hexadecimal strings. As JSON numbers, these 64-bit values
-        # would be rounded by tools such as jq.
+        # With --hex, print the IDs of `member` responses as hexadecimal strings. As JSON numbers,
+        # these 64-bit values would be rounded by tools such as jq.
         if self.hexadecimal and isinstance(response, _MEMBER_RESPONSES):
             for name in ("cluster_id", "member_id"):
                 document["header"][name] = f"{document['header'][name]:x}"

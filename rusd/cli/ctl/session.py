@@ -114,7 +114,8 @@ def connect_client(
 ) -> "CtlClient":
     """Returns a new client, authenticated if the flags name a user. Raises `CommandError`.
 
-    A login that times out although a member is reachable is tried up to `login_attempts` times.
+    A login that times out although no endpoint is unreachable or leaderless is tried up to
+    `login_attempts` times.
     """
     # Imported here because the adapter loads grpcio, which `rusd healthcheck` must not load.
     from rusd.cli.ctl.adapter import CtlClient

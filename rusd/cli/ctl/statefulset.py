@@ -18,9 +18,9 @@ from rusd.cli.server import serve
 from rusd.storage.restore_staging import discard_interrupted_restore, is_unused_volume
 
 _UNCHANGED_TIMEOUT_S: Final = 10.0
-"""How long `scale` tries if the number of replicas stays the same.
+"""How long `scale` tries if the number of replicas stays the same, or the current one is unknown.
 
-An unreachable cluster is not an error in that case.
+If the number stays the same, an unreachable cluster is not an error.
 """
 _READY_TIMEOUT_S: Final = 5.0
 
