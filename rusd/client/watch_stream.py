@@ -596,8 +596,8 @@ class WatchMultiplexer:
             failures, logins = (1, 0) if has_served else (failures + 1, logins)
             if status is None:
                 continue
-            # Any exception other than a gRPC status means that the server's responses violated the
-            # watch protocol. Fail all watches instead of retrying.
+            # Any exception other than a gRPC status is unexpected, as when the server's responses
+            # violate the watch protocol. Fail all watches instead of retrying.
             if not isinstance(status, StatusError):
                 self._fail_all(ClientError(f"the watch stream failed: {status!r}"))
             elif status.details in errors.STALE_TOKEN_ERRORS:
@@ -700,7 +700,8 @@ class WatchMultiplexer:
             pool.ensure_monitored()
             # After a failover, the previous watch streams stay open, because on a congested link
             # they may deliver events before the new stream does. Cancel them once the new
-            # connection is getting responses.
+            # connection has had a response more than `interval` seconds after the new stream
+            # opened.
             if connection.responded_at > reader.opened_at + interval:
                 self._cancel_replaced_streams(keep=0)
 
@@ -825,7 +826,8 @@ class WatchMultiplexer:
                 key = next(keys, None) if self._is_proxied else None
             # `etcd grpc-proxy` keeps the watch stream open while the cluster is restored from a
             # backup, so the restore would go unnoticed. Poll with a read: if its revision has gone
-            # backwards, the transport checks whether the watches' history still exists.
+            # backwards, the transport calls `_suspect_rollback`, which checks whether the watches'
+            # history still exists.
             if key is not None:
                 with suppress(ClientError):
                     await self.transport.call(RANGE, rpc.RangeRequest(key=key, count_only=True))

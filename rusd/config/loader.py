@@ -86,7 +86,8 @@ def load(args: Sequence[str], environ: Mapping[str, str]) -> Config:
     urls = fields.get("initial_advertise_peer_urls", DEFAULTS.initial_advertise_peer_urls)
     single_member = (InitialMember(own_name or DEFAULTS.name, urls),)
     # etcd recognizes the default --initial-cluster by its value. So even if the user has spelled
-    # that value out, it is replaced below by one that uses this member's name.
+    # that value out, it is replaced below by one that uses this member's name, or by none if
+    # discovery is configured.
     if own_name != DEFAULTS.name and fields.get("initial_cluster") == DEFAULTS.initial_cluster:
         del fields["initial_cluster"]
     fields.setdefault(
@@ -241,7 +242,7 @@ def _load_yaml(path: str) -> object:
     """Loads a YAML file, keeping every scalar except null as the string that was written. Raises
     ConfigError.
     """
-    # Imported here because only --config-file needs PyYAML.
+    # Imported here because a member needs PyYAML only with --config-file.
     import yaml
 
     class Loader(yaml.SafeLoader):

@@ -11,7 +11,7 @@ def lookup_srv_urls(service: str, name: str, domain: str, timeout_s: float) -> t
     `name` is the optional suffix of the service name. URLs with TLS come first, and each kind is in
     RFC 2782 order. Raises LookupError if both lookups fail.
     """
-    # Imported here because only --discovery-srv needs these dnspython modules.
+    # Imported here because most runs do not use --discovery-srv, and need not load dnspython.
     from dns.exception import DNSException
     from dns.rdtypes.IN.SRV import SRV
     from dns.resolver import resolve

@@ -305,8 +305,8 @@ class Archiver:
         is_complete = all(flags.get(voter.ID) is not None for voter in membership.voters)
         if not current.url and not is_complete and waited_s < _INITIAL_FLAGS_TIMEOUT_S:
             return
-        # Only a learner's encryption key counts. Its other flags are ignored, so that a joining
-        # member cannot change the archive settings of its new cluster.
+        # Of a learner's archive flags, only its encryption key counts. The others are ignored, so
+        # that a joining member cannot change the archive settings of its new cluster.
         known = [
             pb.Settings(key_id=each.key_id) if member in learners else each
             for member, each in flags.items()
@@ -402,8 +402,9 @@ class Archiver:
         if self._client is None or self._client.url != settings.url:
             if self._client is not None:
                 self._client.close()
-            # Create a `file://` directory only if the cluster has never archived to it. Otherwise a
-            # missing directory means that its volume is not mounted.
+            # Create a `file://` directory only if this member's own flag names it, and the
+            # cluster's current timeline is not stored there. If it is, a missing directory means
+            # that its volume is not mounted.
             may_create = self._requested_settings.url == settings.url != self._timeline.url
             self._client = StoreClient(self._context, settings.url, may_create)
         return self._client, keyring
@@ -512,8 +513,8 @@ class Archiver:
         reason = str(error or "")
         if reason and reason != self._local_failure:
             # A failed request to the object store is only a warning, because the whole store may be
-            # down, which the leader reports too. Any other failure concerns only this member, so it
-            # is logged as an error.
+            # down, which the leader reports too. Any other failure, such as a missing encryption
+            # key, is logged as an error.
             log = self._log.warn if isinstance(error, StoreError) else self._log.error
             log("this member cannot write the cluster's archive", reason=reason)
         self._local_failure = reason
@@ -651,8 +652,8 @@ class Archiver:
                 arguments = settings, keyring, self._clocks, self._status
                 return await flush_without_leader(context, client, *arguments)
             except ConflictError:
-                # Another member that is shutting down has written the segment first. Retry after a
-                # random delay.
+                # Another writer, usually a member that is also shutting down, has written the
+                # segment first. Retry after a random delay.
                 await asyncio.sleep(context.environment.random.uniform(0, _TICK_S / 4))
             except _WRITE_ERRORS as error:
                 return errors.append(str(error))

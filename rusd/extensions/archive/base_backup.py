@@ -71,8 +71,8 @@ def _upload(backup: OpenBackup, manifest: pb.Header, key: ArchiveKey, store: Obj
     manifest.content.CopyFrom(
         pb.Content(size=hashed.size, sha256=hashed.digest.digest(), raw_size=source.size)
     )
-    # Record the object's version. Periodic checks trust the snapshot data as long as its version is
-    # unchanged, and so need not download it each time.
+    # Record the object's version. As long as it is unchanged, periodic checks need not download the
+    # snapshot data each time.
     manifest.base.version = store.stat(name).version
     try:
         verify_base_backup_data(store, name, manifest.content)
@@ -80,7 +80,8 @@ def _upload(backup: OpenBackup, manifest: pb.Header, key: ArchiveKey, store: Obj
         store.delete([name])
         raise
     # Ignore a manifest that already exists. Either an earlier attempt of this upload wrote it, or
-    # it is a forgery, which the archive's next periodic check detects.
+    # it is a forgery. If the archive is encrypted, the check that follows each base backup detects
+    # a forgery.
     with suppress(ObjectExistsError):
         store.create(manifest_name(*name_parts), sign_and_serialize(manifest, key)[1])
 

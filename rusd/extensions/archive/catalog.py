@@ -157,8 +157,8 @@ def follow_chain(
             raise GapError(
                 reason or f"segment {next_sequence} of timeline {listing.timeline} is missing"
             )
-        # The next segment was not found. List again before reporting a gap, because the writer may
-        # have merged its object into a larger one since the last listing.
+        # The next segment is missing or unusable. List again before reporting a gap, because the
+        # writer may have merged its object into a larger one since the last listing.
         objects = list_segments(store, listing.timeline, next_sequence)
         relisted_at = next_sequence
 

@@ -80,9 +80,9 @@ class EventBuffer(ChangeCapture):
         self._next_revision = 0
 
     def add_put(self, revision: int, packed_revision: bytes, encoded_kv: bytes) -> None:
-        # Each write to the buffer adds about 1 % to the time of a put. So the revision is written
-        # only if it is not the previous one plus 1, and `encoded_kv` is written as it is: it
-        # already starts with the protobuf tag and length that the archive needs.
+        # Each write to the buffer adds about 1 % to the time of a put. So the revision is normally
+        # omitted if it is the previous one plus 1, and `encoded_kv` is written as it is: it already
+        # starts with the protobuf tag and length that the archive needs.
         if revision != self._next_revision:
             self._write(REVISION_PREFIX + packed_revision)
         self._write(encoded_kv)

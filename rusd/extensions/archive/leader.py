@@ -416,8 +416,9 @@ class ArchiveSession:
             revision=manifest.end.revision,
         )
         if not self._is_chain_intact:
-            # Even the new base backup cannot be restored. Wait, so that a store that loses objects
-            # does not cause one base backup after another.
+            # Even with the new base backup, the archive cannot be restored up to its newest
+            # segment. Wait, so that a store that loses objects does not cause one base backup after
+            # another.
             await asyncio.sleep(self._limits.check_interval_s)
 
     async def _run_test_restore(self) -> None:

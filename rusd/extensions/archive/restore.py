@@ -296,8 +296,8 @@ class BackupChain:
         """
         data = self.base.data_object
         content = self.base.manifest.content
-        # Reserve space for the stored backup, its decompressed copy, and the data directory that
-        # the restore then creates.
+        # Require free space for the stored backup, its decompressed copy, and the data directory
+        # that the restore then creates.
         needed = content.size + 2 * content.raw_size
         if needed > shutil.disk_usage(self._directory).free:
             raise ArchiveError(
@@ -507,9 +507,10 @@ def prepare_recovery(
     lossy: PreparedRecovery | None = None
     for owner, base in _usable_bases(catalog, timeline, target, problems):
         needs_lossy = accepts_data_loss and lossy is None
-        # An earlier attempt has ended before the target, at a gap in the segments. Skip a base
-        # backup from before that gap, because its replay would end there too, unless a result with
-        # data loss is acceptable and none has been prepared yet.
+        # `fallbacks` has the earlier attempts that ended before the target, at a gap or at the end
+        # of a parent timeline. Skip a base backup from before that point, because its replay would
+        # end there too, unless a result with data loss is acceptable and none has been prepared
+        # yet.
         if fallbacks and not needs_lossy and not _is_after_gap(fallbacks[-1], base):
             continue
         chain = BackupChain(catalog, owner, base, scratch)

@@ -43,8 +43,9 @@ def agreed_settings(current: Settings, flags: Sequence[Settings], is_complete: b
     if choices and is_complete and all(each == choices[0] for each in choices):
         agreed = choices[0]
     elif choices and not current.url:
-        # The members disagree, and there is no archive yet. Choose the safest flags: an archive is
-        # better than none, and a longer retention is safer than a shorter one.
+        # There is no archive yet, and the members disagree or a voter has not responded. Choose the
+        # safest flags: an archive is better than none, and a longer retention is safer than a
+        # shorter one.
         agreed = max(choices, key=lambda each: (each.url != DISABLED_URL, not each.keep, each.keep))
     if agreed.url in ("", DISABLED_URL):
         return Settings()

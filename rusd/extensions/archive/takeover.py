@@ -117,7 +117,7 @@ async def take_over_archive(
     end = await client.run(partial(read_timeline_end, keyring, timeline))
     # A deposed leader may merely be behind the segments that it has just read, and would mistake
     # them for another history. After a linearizable read, this member has applied every entry that
-    # any member of its cluster can have archived.
+    # any member of its cluster can have archived before that read.
     await context.reads.confirm()
     if timeline != current_timeline(context) or not context.replica.is_ready_leader:
         raise ArchiveError("the leader has changed")

@@ -317,8 +317,9 @@ class SegmentWriter:
 
     def _report_gap(self, end: pb.Position) -> None:
         self.last_gap_sequence = self.sequence + 1
-        # A gap means that some changes were never archived. Report it only after the timeline's
-        # first segment: until then there is no base backup, so no restorable history is lost.
+        # A gap means that some changes were never archived. Report it only if the timeline has more
+        # than the empty segment that starts it: until then there is no base backup, so no
+        # restorable history is lost.
         if self.sequence > 1:
             self._context.remediation_log.record(
                 "archive-gap",

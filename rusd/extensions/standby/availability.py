@@ -87,8 +87,9 @@ class Availability:
             # that gets the data later, or make this member send its password to another URL.
             return None if self._role.state.has_copy else rejection_status
         if rejection_status is errors.STOPPED_FOLLOWING:
-            # A standby that has stopped following can still be read and backed up. Only watches are
-            # rejected, because they would silently miss the source's events.
+            # A standby that has stopped following can still serve serializable reads and be backed
+            # up. Only watches are rejected here, because they would silently miss the source's
+            # events.
             return rejection_status if path == _WATCH_PATH else None
         return rejection_status
 

@@ -38,7 +38,8 @@ class CircuitBreaker:
         """Records that an attempt has failed after `busy_s` seconds."""
         if busy_s > self._max_s:
             # An attempt that ran this long, such as a watch that worked for days, does not continue
-            # a series of failures. Start again with the shortest retry delay.
+            # a series of failures. Reset the backoff. The pause below is still at least
+            # `_pause_per_busy_s` times `busy_s`.
             self.reset()
         self._retry_at = self._now() + max(next(self._backoff), self._pause_per_busy_s * busy_s)
         is_rejected = isinstance(error, CredentialsRejectedError)

@@ -121,8 +121,8 @@ async def _read_segment(source: Observation, first: int, last: int) -> list[_Rev
 
 
 def _read_last_revision(keyspace: Keyspace) -> _Revision:
-    """Returns the events of the keyspace's current revision. If that revision is large, it reads
-    only enough events for `is_large` to be true.
+    """Returns the events of the keyspace's current revision, or only the first ones of a large
+    revision: reading stops as soon as the result's `is_large` is true.
     """
     last = _Revision(keyspace.revision, [], 0)
     for _, _, event in read_events(keyspace.backend, last.number, last.number):

@@ -174,7 +174,8 @@ class WriteRouter:
                         return outcome
                 except (*EXPECTED_ERRORS, *_UNCONFIRMED_ERRORS):
                     # Forwarding may have failed because the source has enabled auth, so the next
-                    # attempt first reads the source's auth status.
+                    # attempt first reads the source's auth status, unless auth is already enabled
+                    # here.
                     must_check_auth = True
                     pause_s = next(backoff)
             if now() - waiting_since > HOLD_TIMEOUT_S and version == role.state.version:
@@ -215,8 +216,8 @@ class WriteRouter:
             await monitor.observe()
             return None
         if context.auth_version[1]:
-            # Identify the caller again, because its token was accepted before this member knew of
-            # the source's latest auth change.
+            # Identify the caller again, because its token may have been accepted before this member
+            # knew of the source's latest auth change.
             identify = request.caller.identify
             identity = identify() if identify else request.caller.identity
             # Safety: check the caller's permissions here. The primary sees only the standby's own

@@ -32,8 +32,9 @@ PEER_TIMEOUT_S: Final = 3.0
 _MAX_METRICS_BYTES: Final = 8 << 20
 _MAX_PROBED_BYTES: Final = 16 << 20
 _MAX_PROBED_OPS: Final = 20_000
-"""The highest --max-request-bytes and --max-txn-ops for which an etcd source is probed. Higher
-limits are not compared, so that a probe stays cheap.
+"""The highest --max-request-bytes and --max-txn-ops for which an etcd source is probed, so that a
+probe stays cheap. A limit of this cluster that is at least as high is not compared with the
+source's.
 """
 _PADDING_TAG: Final = b"\x7a"
 """The protobuf tag of a bytes field with the number 15, which StatusRequest does not have."""

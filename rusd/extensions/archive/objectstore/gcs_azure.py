@@ -73,8 +73,8 @@ class GcsAzureStore:
         self._calls = CallRunner()
         self._secrets = _check_environment(location.scheme)
         # obstore, the client library, cannot observe an upload's progress, so a slow upload looks
-        # like a stalled one. Each request that sends data therefore gets as much time as its data
-        # needs on a slow link.
+        # like a stalled one. Each request that sends data therefore gets a fixed time limit that
+        # allows for its data on a slow link.
         upload_s = timeouts.response_s(_PART_BYTES)
         self._download_client = self._create_client(timeouts.stall_s, retry_s=0)
         self._put_client = self._create_client(timeouts.response_s(4 * CHUNK_BYTES), retry_s=0)
@@ -244,7 +244,7 @@ class GcsAzureStore:
             yield
         except (FileNotFoundError, exceptions.NotFoundError):
             # A missing bucket gives the same error as a missing object. A listing tells them apart,
-            # because it fails only if the bucket is missing.
+            # because it fails for a missing bucket, but not for a missing object.
             next(self._list(name + "/", ""), None)
             raise ObjectNotFoundError(f"{self._location}/{name} does not exist") from None
 
