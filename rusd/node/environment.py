@@ -76,7 +76,7 @@ async def _look_up_endpoint(endpoint: str, options: Options) -> list[str]:
 
 
 def _connect_client(options: Options) -> Any:
-    # The client is imported late, so that only a member that joins a cluster loads grpcio.
+    # The client is imported late, so that a member loads grpcio only if needed, here to join.
     configure_grpc()
     from rusd.client.connection import SingleConnection
 
@@ -84,8 +84,8 @@ def _connect_client(options: Options) -> Any:
 
 
 async def _open_channel(endpoint: str, options: Options) -> "GrpcChannel":
-    # The client is imported late, so that only a member that connects to another cluster, as a
-    # standby does, loads grpcio.
+    # The client is imported late, so that a member loads grpcio only if needed, here to connect to
+    # another cluster, as a standby does.
     configure_grpc()
     from rusd.client.asyncio_runtime import AsyncioRuntime
     from rusd.client.dialing import channel_arguments

@@ -159,7 +159,7 @@ class LeaseRenewer:
 
     def _renew_batch(self, batch: _Batch) -> Steps[None]:
         """Sends a batch to the leader and reports the results. Retries until a leader responds, or
-        `_check_batches` cancels the task.
+        the batch times out (see `_check_batches`).
         """
         replica = self._replica
         request = _pack_int64s([batch.term, *batch.leases])
@@ -337,8 +337,8 @@ class LeaseRenewer:
         # lease, and the client would be told that a revoked lease was renewed.
         is_current = replica.is_ready_leader and replica.applied_index >= raw.commit
         # Safety: a deposed leader must not renew a lease, because its successor would not know. If
-        # the sender was still in this leader's term and the two form a quorum, no successor had
-        # been elected when the request was sent.
+        # the sender was still in this leader's term after the renewals had reached it, and the two
+        # form a quorum, no successor had been elected by then.
         return is_current and raw.is_leader_confirmed_by(member, term)
 
     def _confirm_leadership(self) -> Steps[None]:

@@ -154,8 +154,8 @@ def sort_live_keys(
     sorts.
     """
     if len(keys) * _SORT_VS_FILTER_SIZE_RATIO > len(keyspace_state):
-        # The set is a large part of the keyspace. Filtering the sorted list of all live keys then
-        # takes a tenth of the time of sorting the set.
+        # The set is a large part of the keyspace. Filtering the sorted list of all live keys is
+        # then faster than sorting the set.
         return filter(keys.__contains__, keyspace_state.keys)
     runs: deque[list[bytes]] = deque()
     for run in batched(keys, counts.staged_keys_per_step):

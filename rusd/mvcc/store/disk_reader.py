@@ -36,7 +36,8 @@ _MAX_EXCESS_PER_READ_S: Final = _MAX_EXCESS_S * 0.4
 _SLOW_PERIOD_RATIO: Final = 200
 """The disk counts as slow for this many times the duration of the last slow read.
 
-After that period, reads run on the event loop again, which shows whether the disk is still slow.
+After that period, which is at most `_MAX_SLOW_PERIOD_S`, rows are no longer prefetched, so the
+event loop's reads show whether the disk is still slow.
 """
 _MAX_SLOW_PERIOD_S: Final = 10.0
 
@@ -163,8 +164,8 @@ class DiskReader:
                     batch.jobs.append(self._threads.submit(_read_rows, share, self._delay_read))
         except RuntimeError:
             # No thread could be started, so stop prefetching for good: each retry would leave
-            # another job in the pool's queue. Do not raise, because the write that is being applied
-            # would then fail on this member alone, and its data would diverge.
+            # another job in the pool's queue. Do not raise, because if the caller is applying a
+            # write, that write would fail on this member alone, and its data would diverge.
             batch.jobs.clear()
             self.stop()
 

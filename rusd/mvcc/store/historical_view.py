@@ -97,7 +97,8 @@ _EVENT_COST: Final = 12
 _EVENT_BYTES_PER_COST: Final = 16 << 10
 """An event costs 1 more for each this many bytes.
 
-Few large events fit into a step, and the seek that begins each step reads one from each SST file.
+Few large events fit into a step, and the seek that begins each step reads one from each of
+RocksDB's level-0 files.
 """
 _KEYS_TO_EVENTS_COST_RATIO: Final = 7
 """The count by keys may do this much work for each unit of work of the count by events.

@@ -133,7 +133,7 @@ class CurrentView(ReadView):
         return self.keyspace_state.keys[first : first + self.count]
 
     def _live_bounds(self) -> tuple[bytes, bytes | None]:
-        """Narrows the view's range to its first and last live key.
+        """Narrows the view's range to its first and last live key, unless changes are pending.
 
         A wider scan would step over RocksDB's tombstones, of which a range that is used as a queue
         has thousands before its first key.
@@ -151,7 +151,9 @@ class CurrentView(ReadView):
         return index_row_batches(self.keyspace_state, self._keys())
 
     def stored_row_batches(self) -> Iterator[list[Row]]:
-        """Like `row_batches`, but scans the `latest` table lazily, so rows include small values."""
+        """Like `row_batches`, but if the range has several keys, scans the `latest` table lazily,
+        so rows include small values.
+        """
         backend = self.keyspace_state.backend
         self._events = backend.events.snapshot()
         if self.count <= 1:

@@ -297,8 +297,9 @@ class WatchHub:
     def needs_events_up_to(self, revision: int) -> bool:
         """Returns whether a watcher that keeps up has yet to get an event up to `revision`.
 
-        Physical compaction waits while this is true. Watchers on a stuck stream do not count, nor
-        do those that are catching up for the first time.
+        Physical compaction waits while this is true, but only for a limited time for unsynced
+        watchers. Watchers on a stuck stream do not count, nor do those that are catching up for the
+        first time.
         """
         if self.synced_revision < revision:
             return True
@@ -686,8 +687,8 @@ class WatchHub:
                 found.update(dict.fromkeys(groups))
                 lookups += 1 + len(groups)
                 if lookups > max_lookups:
-                    # The lookups have become too costly for one step. Return all groups instead,
-                    # which the broadcast checks incrementally.
+                    # The lookups outnumber the groups, or are too many for one step. Return all
+                    # groups instead, which the broadcast checks incrementally.
                     return list(self._groups.values())
         return found
 

@@ -17,7 +17,7 @@ from rusd.peers.transport import PeerTransport
 
 PROBE_INTERVAL_S: Final = 1.0
 MIN_TRIAL_BYTES: Final = 16 << 10
-"""The smallest payload of a probe that tests a link. It exceeds a jumbo frame, so that it does not
+"""The smallest payload of a padded probe. It exceeds a jumbo frame, so that it does not
 pass an MTU black hole: a path that silently drops large packets.
 """
 MAX_TRIAL_BYTES: Final = 4 << 20
@@ -90,7 +90,9 @@ class LinkMonitor:
         return list(self._links)
 
     def fastest_round_trip_s(self, member: int) -> float:
-        """Returns the shortest recent round-trip time to `member`, or 0 if it is not probed."""
+        """Returns the shortest recent round-trip time to `member`, or 0 if it is not probed or has
+        answered fewer than `_SAMPLES` probes.
+        """
         link = self._links.get(member)
         return 0.0 if link is None else min(link.round_trips_s)
 

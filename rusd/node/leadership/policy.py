@@ -91,7 +91,7 @@ _RULES: Final = {
     TransferReason.ARCHIVE_ACCESS: _Rule("cannot write the archive"),
     # A follower only reads from the backup archive, so it cannot tell when its writes would work
     # again. A leader that yields for write errors is therefore in a cool-down for an hour, in which
-    # it gets the leadership back only for another, urgent reason.
+    # this policy transfers the leadership back to it only for another, urgent reason.
     TransferReason.ARCHIVE_ERRORS: _Rule("cannot write the archive", min_cooldown_s=3600.0),
     # The leader waits 6 s before it yields, which is longer than the peer transport needs to
     # replace a stuck connection. A stall that reconnecting cures then causes no transfer.
@@ -408,9 +408,9 @@ class LeadershipPolicy:
             reason = reason_to_prefer(fitness, own)
             must_wait = report.is_in_cooldown or report.is_lagging or receivers or has_catch_up
             is_relapse = report.yielded_for == reason != TransferReason.NO_PROGRESS
-            # Safety: skip a candidate that recently gave up the leadership for this same reason, or
-            # expects the same problem as the leader. Otherwise a problem that every member has
-            # would rotate the leadership forever.
+            # Safety: skip a candidate that recently gave up the leadership for this same reason
+            # (except NO_PROGRESS), or expects the same problem as the leader. Otherwise a problem
+            # that every member has would rotate the leadership forever.
             is_futile = is_relapse or reason in report.latent_problems
             if reason is not None and not is_futile and (reason.is_urgent or not must_wait):
                 drawbacks = report.yielded_for == reason, report.is_lagging, fitness.rank
@@ -492,8 +492,8 @@ class LeadershipPolicy:
                 async with asyncio.timeout(self._links.stall_timeout_s):
                     await self._transfer.transfer_to(target, explanation)
         # Losing the leadership would have cancelled this task, so the transfer failed or was
-        # skipped. If the reason is this leader's bad links, the target cannot catch up over them,
-        # so step down and tell the target to campaign anyway.
+        # skipped. If this leader reaches a quorum only slowly or not at all, the target may never
+        # catch up, so step down and tell the target to campaign anyway.
         if reason in (TransferReason.NO_PROGRESS, TransferReason.SLOW_LINKS):
             self._replica.raw.step_down(target, explanation.encode())
             self._replica.run()
