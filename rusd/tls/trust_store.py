@@ -107,9 +107,9 @@ class TrustStore:
         self._problems = problems
 
     def _check_own_chain(self, file: str) -> list[str]:
-        """Returns a problem if a CA in the CA file has signed the member's certificate `file`, but
-        OpenSSL would not accept it as the issuer. At startup, the earlier CA certificate is
-        unknown, so only this mismatch can show that the CA was renewed.
+        """Returns a problem if a CA in the CA file has signed a certificate in the member's own
+        `file`, but OpenSSL would not accept it as the issuer. At startup, the earlier CA
+        certificate is unknown, so only this mismatch can show that the CA was renewed.
         """
         for certificate in read_certificates(file):
             issuers = [each for each in self._current if _has_signed(each, certificate)]
@@ -133,9 +133,10 @@ def _renews(new: x509.Certificate, old: x509.Certificate) -> bool:
             basic is not None
             and basic.ca
             and new.subject == old.subject
-            # Safety: the old CA certificate stays trusted for as long as its renewal is in the CA
-            # file. If a certificate with another key or other constraints counted as a renewal,
-            # replacing a compromised or too permissive CA would not end the trust in it.
+            # Safety: until the member restarts, the old CA certificate stays trusted while its
+            # renewal is in the CA file. If a certificate with another key or other constraints
+            # counted as a renewal, replacing a compromised or too permissive CA would not end the
+            # trust in it.
             and new.public_key() == old.public_key()
             and _constraints(new) == _constraints(old)
         )

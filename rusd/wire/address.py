@@ -30,7 +30,7 @@ async def connect(
     The lookup gets `timeout_s`, and so does each of the staggered attempts. `source` is the local
     IP address to bind; if it is empty, the OS chooses one. Raises OSError, which names the lookup
     or the addresses. The error is a TimeoutError if the addresses or the name server gave no
-    result in time.
+    result.
     """
     loop = asyncio.get_running_loop()
     operation = f"dial {join_host_port(host, port)}"

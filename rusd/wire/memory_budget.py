@@ -8,7 +8,7 @@ the member. Rejecting such calls would fail legitimate work, so they wait instea
 
 * Reserved bytes. Work that is about to allocate more than `UNRESERVED_BYTES` first covers them with
   a `Reservation`. If there is no room, the work frees all that it has built, waits, and starts
-  again. No work waits while it holds a reservation, so reservations cannot deadlock.
+  again. No work waits for memory while it holds a reservation, so reservations cannot deadlock.
 * Buffered bytes: the connections' buffers, which include all small requests and responses. These
   are only summed up now and then, so that an ordinary call pays almost nothing for the budget.
 
@@ -21,8 +21,8 @@ As the budget fills up, these measures apply:
    to which the smallest waiters are admitted out of order. Those are called *overtakers*. Admission
    in fair order ignores the overtakers' memory, so small calls cannot starve a large one either.
 3. If slow clients hold the memory that a waiter needs, their connections are closed, largest first.
-4. Above 5/4, which only unreserved allocations can cause, the largest connections are closed, even
-   if they are not slow.
+4. Above 5/4, which only allocations that cannot wait can cause, the largest connections are closed,
+   even if they are not slow.
 
 For example, with a budget of 256 MiB, memory is tight above 128 MiB, reservations in fair order
 fill up to 208 MiB, the headroom is 32 MiB, and any connection may be closed above 320 MiB:
@@ -60,8 +60,8 @@ the headroom, and for small allocations that are not reserved.
 _HEADROOM_SIXTEENTHS: Final = 2
 """The size of the headroom, through which small waiters overtake a large one that does not fit."""
 _NON_WAITING_SIXTEENTHS: Final = 15
-"""Work that cannot wait may fill the budget up to here. It stops short of the capacity, which
-leaves room for small allocations that are not reserved.
+"""`Reservation.try_resize`, for work that cannot wait, may fill the budget up to here. It stops
+short of the capacity, which leaves room for small allocations that are not reserved.
 """
 _BASELINE_SIXTEENTHS: Final = 2
 """A usage up to here keeps no reservation waiting, so no client is checked for slowness. Open
@@ -69,7 +69,8 @@ streams always buffer something, so the largest reservation cannot wait for a us
 """
 _CLOSE_ANY_SIXTEENTHS: Final = 20
 """Above this usage, the largest connections are closed even if they are not slow. The margin above
-the capacity lets a burst of unreserved allocations drain without closing any connection.
+the capacity lets a burst of unreserved allocations drain without closing any connection. It is a
+part of `MemoryBudget._granted_bytes`, which can exceed the capacity after the budget has shrunk.
 """
 _TRIM_HEAP_SIXTEENTHS: Final = 20
 """While memory is tight, free heap is returned to the kernel if the process's resident memory is
@@ -79,8 +80,8 @@ above this part of the initial capacity. A smaller process is spared the cost of
 _MEASUREMENTS_PER_BUDGET: Final = 16
 """The connections are measured whenever they have buffered 1/N of the budget."""
 _RECHECK_DELAY_S: Final = 0.002
-"""The least time from a change in usage to the measurement that may admit waiters. All changes in
-that time share the measurement.
+"""The least time from the first change in usage to the measurement that may admit waiters. All
+changes in that time share the measurement.
 """
 _RECHECK_DELAY_PER_CONNECTION_S: Final = 20e-6
 """Added to `_RECHECK_DELAY_S` for each connection. A measurement visits every connection, so the
@@ -93,7 +94,7 @@ _BUDGET_COST_S: Final = 0.1
 and a smaller one proportionally less.
 """
 _MIN_SLOW_BUFFER_BYTES: Final = 1024
-"""A connection that buffers less than this is not counted as slow."""
+"""A connection that buffers less than this is not counted as slow for its transfer rate."""
 _MAX_CHECKS_TO_DRAIN: Final = 300
 _SLOW_CHECKS: Final = 15
 """A client is slow if, at its rate over this many checks, it would need more than
@@ -266,7 +267,7 @@ class _Overtaker:
 
     Releasing the reservation does not free the headroom, because the response is then in the
     connection's buffers. It counts until the connection has transferred as many bytes as were
-    reserved, or buffers less.
+    reserved, but with no more than the connection still buffers.
     """
 
     def __init__(self, reservation: Reservation, connection: MemoryConsumer | None) -> None:
@@ -323,7 +324,7 @@ class MemoryBudget:
         self._granted_bytes = capacity_bytes
         """The base of the limit above which any connection is closed. It equals the capacity,
         except after `resize` has lowered that below the usage. It then follows the usage down, so
-        that shrinking the budget closes no connection.
+        that shrinking the budget does not put the usage above that limit.
         """
         self._max_heap_bytes = _sixteenths(capacity_bytes, _TRIM_HEAP_SIXTEENTHS)
         self.refusals = refusals
@@ -338,7 +339,7 @@ class MemoryBudget:
         """Whether over half of the budget is used. A stream with unsent data then queues no more.
         """
         self.is_exhausted = False
-        """Whether the usage exceeds the budget. Admitting a reservation never causes this."""
+        """Whether the usage exceeds the budget."""
         self.is_contended = False
         """Whether work may be waiting, so that `on_usage_changed` must be called."""
         self._measured_bytes = self._unmeasured_bytes = 0
@@ -383,7 +384,7 @@ class MemoryBudget:
         return max(baseline_bytes, self.max_reservation_bytes - size)
 
     def resize(self, capacity_bytes: int) -> None:
-        """Changes the capacity. Shrinking it below the current usage closes no connection."""
+        """Changes the capacity. Shrinking it below the usage can close only slow connections."""
         self.capacity_bytes = capacity_bytes
         self._update_pressure()
         self.on_usage_changed()
@@ -526,8 +527,8 @@ class MemoryBudget:
             progress = progress.check(held, connection.transferred_bytes)
             self._progress[connection] = progress
             # A connection with nearly empty buffers transfers little because the member has nothing
-            # for it yet, not because its client is slow. So only a connection with a backlog of
-            # buffered data can be closed as slow.
+            # for it yet, not because its client is slow. So a low transfer rate counts only against
+            # a connection with a backlog of buffered data.
             has_backlog = connection.buffered_bytes >= _MIN_SLOW_BUFFER_BYTES
             if has_backlog and progress.slow_checks == _SLOW_CHECKS:
                 slow.append((held, connection))

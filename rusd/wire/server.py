@@ -67,7 +67,7 @@ class Server:
         streams = [m for m in methods if isinstance(m, StreamMethod)]
         self.in_process.register(streams)
         # As in etcd, a client with TLS may also send plain (non-gRPC) HTTP requests over HTTP/2, so
-        # the TLS routers get a method that passes those to the HTTP handler.
+        # the TLS routers that serve HTTP get a method that passes those to the HTTP handler.
         plain = plain_http_method(http)
         self.grpc_router = Router(self.dispatcher.batches, streams, limits)
         self.tls_routers = {

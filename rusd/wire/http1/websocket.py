@@ -143,8 +143,8 @@ class WebSocket:
             self._close(CloseCode.NORMAL_CLOSURE)
 
     def drain(self) -> None:
-        # The server is shutting down. `listener` is None until the HTTP handler starts a call on
-        # this WebSocket, so in that case there is no call to wait for, and the socket closes now.
+        # The server is shutting down. `listener` is set while the HTTP handler parses a request or
+        # runs a call on this WebSocket. Otherwise there is nothing to wait for, so close now.
         if self.listener is None:
             self._close(CloseCode.GOING_AWAY)
 
@@ -200,7 +200,8 @@ class WebSocket:
         if self.is_finished:
             return
         self.is_finished = True
-        # `fail` queues a close frame like `send_close`, but also frees the protocol's input buffer.
+        # `fail` queues a close frame if one is due. Unlike `send_close`, it also frees the
+        # protocol's input buffer.
         self._protocol.fail(code)
         self._flush()
         self._drop_messages()

@@ -7,7 +7,7 @@ counted once and its memory must be freed. And a small unary call must cost almo
 `Http2Connection` parses frames and passes them to `CallTable`, which dispatches the requests and
 encodes the services' responses as frames. The table has one record per call, by stream ID. A small
 unary call has a lightweight `OpenCall`. That is replaced by a full `Stream` when the call needs
-more, such as a request or response of several frames, an error, or a wait in its service.
+more, such as a request or response of several frames, an error, or a cancellable wait.
 
 A unary call goes through these states, which `rusd.wire.http2.streams` defines:
 
@@ -100,7 +100,9 @@ _WAITING_CALL_BYTES: Final = 512
 a call takes about 3.6 kB in all, most of which is counted with its `Stream`.
 """
 _USUAL_HEADER_LIST_BYTES: Final = 1024
-"""The memory assumed for a call's headers. Larger header lists are counted by their size."""
+"""The memory assumed for the headers of a call that has no `Stream`. Larger header lists of any
+call are also counted by their size.
+"""
 _HEADER_EXPANSION: Final = 2
 """About how many times larger in memory a header list is than its size in RFC 9113."""
 _TABLE_ENTRY_BYTES: Final = 100
@@ -343,9 +345,9 @@ class CallTable:
         call = self._calls.get(stream_id)
         if self.transport is None or call is None or call.state != DISPATCHED:
             return
-        # While the call waits, its request counts towards the memory budget (`retain`). If the
-        # client resets the call, only `_close_stream` undoes that, and it runs only for a `Stream`.
-        # So turn the call's lightweight record into a `Stream` first.
+        # While the call waits, its request counts towards the memory budget (`retain`). The fast
+        # path of `reply` would never undo that, but a `Stream` does not take that path. So turn the
+        # call's lightweight record into a `Stream` first.
         self._ensure_stream(stream_id, call)
         self.inbound.retain(stream_id, call.request_bytes + _WAITING_CALL_BYTES)
         self.backpressure.deferred_calls[stream_id] = retry
@@ -506,8 +508,8 @@ class CallTable:
                     raise RequestRejectedError(Code.INTERNAL, text)
                 stream.request = message
         elif stream.handler is not None:
-            # A streaming call has a handler until its service finishes it. Data that arrives after
-            # that is dropped.
+            # A streaming call has a handler until its service finishes it or it expires. Data that
+            # arrives after that is dropped.
             reader.feed(data)
             self._deliver_messages(stream)
         if not stream.closed:
@@ -639,7 +641,7 @@ class CallTable:
         stream.state = DISPATCHED
         stream.request_bytes = len(message)
         self.inbound.on_dispatched(stream)
-        # The memory that was reserved to receive a compressed request is based on its compressed
+        # Any memory that was reserved to receive a compressed request is based on its compressed
         # size. The decompressed message may be far larger, so count it towards the memory budget
         # separately.
         if stream.reader.decompressed_bytes:
@@ -802,13 +804,13 @@ class CallTable:
                 self.stats.record_finished(call.route.head.path, Code.CANCELLED)
         remaining = {stream.id: stream for stream in streams.full_streams()}
         for stream in remaining.values():
-            # `close_batch` closes these streams later, and handles only `Stream` objects. If a
-            # call's deadline passed first, its stream would be replaced by an `OpenCall` that
+            # `close_batch` closes these streams later, and handles only `Stream` objects. Closing a
+            # DISPATCHED stream, there or at its deadline, would replace it by an `OpenCall` that
             # awaits the service's response. The state RESPONDING prevents that replacement.
             stream.state = RESPONDING
             # Drop the stream's unsent responses now, not later in `close_batch`. When the memory
-            # budget aborts a connection, it checks at once how much memory that has freed, to
-            # decide whether it must abort another one.
+            # budget aborts a connection, it checks at once how much of the data that connections
+            # share was freed, to decide whether it must abort another one.
             self.outbound.discard(stream)
         self._calls.clear()
         self._calls.update(remaining)

@@ -319,8 +319,8 @@ class Http2Connection:
             self._parse()
             if not self._parse_deferred:
                 self._resume_reading()
-        # Do not ask the scheduler for another step: `_parse_frames` has already queued the
-        # connection again if it has more frames to parse.
+        # Do not ask the scheduler for another step. If frames remain, `_parse_frames` has already
+        # queued the connection again, or `flush` will once it has fewer abandoned calls.
         return False
 
     def _handle_frame(self, frame_type: int, flags: int, stream_id: int, payload: bytes) -> int:

@@ -18,8 +18,8 @@ def plain_http_method(handler: HttpHandler) -> StreamMethod:
     """
 
     def opened(stream: ServerStream) -> StreamHandler:
-        # The cast is safe, because only the HTTP/2 router opens this method, always with a
-        # `Stream`.
+        # The cast is safe, because only an HTTP/2 connection's `CallTable` opens this method,
+        # always with a `Stream`.
         return Http2Exchange(cast(Stream, stream), handler)
 
     return StreamMethod("", opened, is_plain_http=True)
