@@ -63,7 +63,14 @@ class QueryClient:
             raise QueryError("too many queries are waiting for the archive: try again later")
         self._waiting += 1
         try:
-            async with self._lock, asyncio.timeout(_QUERY_TIMEOUT_S):
+            async with self._lock:
+                return await self._exchange_or_stop(kind, request, revision)
+        finally:
+            self._waiting -= 1
+
+    async def _exchange_or_stop(self, kind: int, request: bytes, revision: int) -> bytes:
+        try:
+            async with asyncio.timeout(_QUERY_TIMEOUT_S):
                 return await self._exchange(kind, request, revision)
         except (OSError, asyncio.IncompleteReadError, TimeoutError) as error:
             self.stop()
@@ -73,8 +80,6 @@ class QueryClient:
             # response to the next one.
             self.stop()
             raise
-        finally:
-            self._waiting -= 1
 
     async def _exchange(self, kind: int, request: bytes, revision: int) -> bytes:
         settings = self._location.settings

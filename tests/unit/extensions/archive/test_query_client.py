@@ -75,3 +75,15 @@ async def test_each_query_gets_its_own_response(
             await revision_at(client, 1)
     finally:
         client.stop()
+
+
+async def test_cancelling_a_waiting_query_spares_the_running_one(built: TimelineBuilder) -> None:
+    built.write_until(2)
+    client = QueryClient(Location(Settings(url=built.root.as_uri()), built.name), "")
+    try:
+        running, waiting = (asyncio.create_task(revision_at(client, n)) for n in (1, 2))
+        await asyncio.sleep(0)
+        waiting.cancel()
+        assert await running == 1
+    finally:
+        client.stop()
