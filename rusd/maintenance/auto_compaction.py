@@ -160,8 +160,8 @@ class AutoCompactor:
         """
         now = self._loop.time()
         keyspace = self._keyspace
-        # The database is near or over its space quota, but even then the compaction must keep the
-        # history that the configured retention promises to clients.
+        # Even if the database is near or over its space quota, the compaction must keep the history
+        # that the configured retention promises to clients.
         target = self._policy.max_compactable_revision(now, keyspace.revision)
         if target > keyspace.compacted_revision and not self._is_proposal_in_flight:
             self._propose(now, target)

@@ -227,8 +227,9 @@ def _incomplete_checks(
         for check in (DoctorCheck.CLOCKS, DoctorCheck.BACKUP, DoctorCheck.UPGRADE):
             missing.setdefault(check, reason)
     if not _has_leader(view):
-        # Without a leader, these checks are unreliable: only a leader detects conflicting logs and
-        # writes the archive, and a member's list of alarms may be outdated.
+        # Without a leader, these checks are unreliable: only a leader knows which followers have
+        # stopped with a conflicting log, only a leader writes the archive, and a member's list of
+        # alarms may be outdated.
         for check in (DoctorCheck.HISTORY, DoctorCheck.BACKUP, DoctorCheck.ALARMS):
             missing.setdefault(check, "there is no leader")
     if is_copy_incomplete(view):

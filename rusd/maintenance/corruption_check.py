@@ -159,9 +159,9 @@ class CorruptionChecker:
         if not self._replica.is_ready_leader or self._membership.is_single_member:
             return False
         if not self._role.has_complete_copy:
-            # While a standby cluster installs a snapshot of its source, its members may have
-            # applied different parts of the current revision, so their hashes could differ without
-            # any corruption.
+            # This standby cluster has no complete copy of its source. While it installs the
+            # source's snapshot, its members may have applied different parts of the current
+            # revision, so their hashes could differ without any corruption.
             return False
         if (UNKNOWN_MEMBER_ID, CORRUPT) in self._alarms.active():
             # An earlier check found differing hashes, and no quorum that agreed on one. Do not

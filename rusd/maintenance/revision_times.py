@@ -92,8 +92,9 @@ class RevisionTimeIndex:
         offset_s = self._clock_offset_s
         if not before - _MAX_CLOCK_STEP_S <= unix_time - offset_s <= after + _MAX_CLOCK_STEP_S:
             self._clock_offset_s = unix_time - after
-            # Safety: the wall clock has jumped, so it may have been wrong when the earlier samples
-            # were taken. `revision_at` rejects times before `_steady_since` for that reason.
+            # Safety: the wall clock has jumped or the machine has restarted, so that clock may have
+            # been wrong when the earlier samples were taken. `revision_at` rejects times before
+            # `_steady_since` for that reason.
             self._steady_since = int(unix_time) + 1
             self._written_sample_count = 0
         now = int(after + self._clock_offset_s)

@@ -171,8 +171,8 @@ class Scrubber:
         now = self._environment.now()
         self._running_pass = None
         if self._is_cancelled(finished.database):
-            # The member is stopping, or a snapshot has replaced the database. Discard the result,
-            # which is about the old database, and scrub the new one.
+            # The member is stopping, or a snapshot has replaced the database. Discard the result.
+            # Unless the member is stopping, scrub the new database.
             self._start_pass()
             return
         self._is_urgent = False

@@ -190,8 +190,8 @@ class SpaceQuotaRecovery:
             self._clear_next_alarm()
 
     def _clear_next_alarm(self) -> None:
-        # Safety: clear this member's alarm only if its own quota check has raised it. An alarm that
-        # an operator has raised is not cleared automatically.
+        # Safety: clear this member's alarm only if its own quota check has raised one, or it
+        # already had one at startup. Otherwise an operator has raised the alarm, and it must stay.
         if self._quota.has_raised_alarm and self._has_own_alarm():
             self._clear_alarm(self._replica.id, "the database is below its quota again")
             return

@@ -300,9 +300,9 @@ def _peers_without_data(view: ClusterView) -> list[ProbeResult]:
             # leader for a while.
             is_lost = bool(member.clientURLs) or view.leaderless_s > MEMBERSHIP_LAG_S
             return reply.phase == pb.RETIRED or (reply.phase == pb.EMPTY and is_lost)
-        # The peer runs under another member ID than the local member list has for its URLs. If it
-        # has a leader or a longer log, it may be a legitimate replacement that the list does not
-        # show yet, so it does not count as lacking data.
+        # A running peer lacks the data if its member ID is not the one that the local member list
+        # has for its URLs. But if it has a leader or a longer log, it may be a legitimate
+        # replacement that the list does not show yet, so it does not count as lacking data.
         is_ahead = state.has_leader or state.position.index > view.own_state.position.index
         return state.member_id != member.ID and not is_ahead
 
@@ -340,7 +340,8 @@ def _must_yield_to(view: ClusterView, rival: ProbeResult) -> bool:
         # The rival (a peer with a divergent log) does not list this member, as after
         # `--force-new-cluster` on one of this cluster's members. Stop only once its cluster has at
         # least as many voters as this one. A member that has already stopped stays so while the
-        # rival has no leader, or each of the rival's elections would let it resume.
+        # rival runs without a leader (unless it has stopped too), or each of the rival's elections
+        # would let it resume.
         return (
             is_same_cluster
             and (other.has_leader or (own.is_stopped and rival.is_running and not other.is_stopped))
@@ -348,14 +349,14 @@ def _must_yield_to(view: ClusterView, rival: ProbeResult) -> bool:
             and _lists_member_id(own, other.member_id)
             and _is_registered_at(other, rival.urls)
         )
-    # Safety: do not stop for a rival (a peer with a divergent log) that has no leader. The rival's
+    # Safety: do not yield to a rival (a peer with a divergent log) that has no leader. The rival's
     # cluster is not serving, so stopping this one would leave clients with neither.
     if not other.has_leader:
         return False
     if theirs == 1:
         # A rival (a peer with a divergent log) that is its cluster's only voter may be an old copy
-        # of a disk that has elected itself, so having a leader proves little. Such a rival can stop
-        # only another single-voter cluster.
+        # of a disk that has elected itself, so having a leader proves little. Only another
+        # single-voter cluster yields to such a rival.
         return ours == 1 and is_same_cluster and not _lists_member_id(own, other.member_id)
     return theirs > ours or view.has_other_members_data or not _has_live_quorum(view)
 

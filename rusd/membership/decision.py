@@ -432,6 +432,8 @@ def _decide_without_data(
         has_same_id = reply.state.cluster_id == bootstrap_identity(config).cluster_id
         # Safety: if a running cluster lists this process's peer URLs, the process may be a member
         # of it that has lost its disk. Wait, because bootstrapping would create a second cluster.
+        # That cluster is ignored only if it has another ID, and `--initial-cluster` names other
+        # members but not this peer.
         may_be_own = has_same_id or not initial or reply.urls in initial
         if reply.is_running and _has_listed(reply) and may_be_own:
             return Wait(
@@ -473,9 +475,9 @@ def _is_own_named_peer(config: Config, reply: ProbeResult) -> bool:
     if reply.state.cluster_id == bootstrap_identity(config).cluster_id:
         return True
     if _has_listed(reply):
-        # The peer lists this process's peer URLs, but its cluster ID is not the one that the flags
-        # produce. A restore may have changed the ID, so join unless the listed member has another
-        # name than this process.
+        # The peer has listed this process's peer URLs, but its cluster ID is not the one that the
+        # flags produce. A restore may have changed the ID, so join unless the listed member has
+        # another name than this process.
         return not _lists_another_name(config, reply)
     # The peer does not list this process, and has another cluster ID. With
     # --initial-cluster-bootstrap=quorum, such an unrelated cluster is ignored, as in etcd. With
@@ -607,7 +609,7 @@ def _decide_with_running_peers(
         return action
     # With two voters, the running one is no quorum, and so cannot confirm that this member has
     # never run. Joining without that confirmation loses nothing: a quorum of two is both voters, so
-    # the running one has every committed entry.
+    # the running one has every committed entry. So has a sole voter, if this member is its learner.
     if is_awaited and sum(not each.isReadReplica for each in best.state.members) == 2:
         return _join_as_listed_member(best)
     if config.auto_rejoin:

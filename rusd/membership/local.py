@@ -211,8 +211,9 @@ def _classify_data_dir(config: Config) -> tuple[DataDirState, DataSummary | None
     except IncompleteDatabaseError:
         tables = None
     if tables is None:
-        # Safety: a WAL with votes or entries but no database means that the data disk is missing.
-        # Report corruption, because as a new member this process could bootstrap an empty cluster.
+        # Safety: a WAL with votes or entries but no database means that the database is lost, as
+        # when the data disk is missing. Report corruption, because as a new member this process
+        # could bootstrap an empty cluster.
         if _has_voted_or_logged(log):
             problem = f"there is a log in {log}, and no database in {data_dir}"
             return DataDirState.CORRUPT, None, problem
@@ -268,8 +269,9 @@ def _summarize_corrupt_data(config: Config) -> DataSummary:
     history = History()
     commit = known.index
     for entries, state in read_intact_frames(wal_directory(data_dir, config.wal_dir)):
-        # Safety: keep the highest commit index in the WAL. The corrupt data is given up only for a
-        # peer's copy that reaches this index, so a lower one could lose committed writes.
+        # Safety: keep the highest commit index in the WAL. The corrupt data is replaced
+        # automatically only by a peer's copy that reaches this index, so a lower one could lose
+        # committed writes.
         commit = max(commit, state.commit)
         for entry in entries:
             # Raft overwrites uncommitted entries by appending new ones with the same indexes to the

@@ -27,7 +27,7 @@ certificate.
 
 PROBE_TIMEOUT_S: Final = 5.0
 """The timeout of a probe, in seconds. A call on a new connection takes up to five round trips, and
-Raft works only if a round trip takes less than a second.
+with the default election timeout, Raft needs a round trip to take less than a second.
 """
 MAX_PROBE_TARGETS: Final = 32
 """Maximum number of peers that a process tracks for probing. The limit is needed because

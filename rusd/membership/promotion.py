@@ -41,8 +41,8 @@ def next_promotions(
     if ready := [learner for learner in replacing if is_ready(learner)]:
         return [] if returning and len(membership.voters) == len(ready) == 1 else ready[:1]
     vacant = sum(not member.isLearner for member in membership.awaiting_replacement.values())
-    # Safety: if the number of voters is odd, promote learners in pairs. An even number raises the
-    # quorum, and tolerates no more failures.
+    # Safety: if the number of voters, counting those being replaced, is odd, promote learners in
+    # pairs. An even number raises the quorum, and tolerates no more failures.
     needed = 2 if (len(membership.voters) + len(replacing) + vacant) % 2 else 1
     # Safety: promote only learners that have caught up. A new voter that lags could cost the
     # cluster its quorum.
@@ -121,7 +121,8 @@ class LearnerPromoter:
             try:
                 await self._membership_changer.promote(learner.ID)
             except RETRYABLE_CHANGE_ERRORS:
-                # The learner lags, or the leader has changed. The next poll tries again.
+                # For example, the learner lags, or the leader has changed. The next poll tries
+                # again.
                 return
             self._remediation_log.record(
                 "promoted",

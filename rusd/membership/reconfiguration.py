@@ -297,9 +297,9 @@ class MembershipChanger:
             )
         except NotLearnerError:
             if was_learner and replica.raw.term != term:
-                # The member was a learner when this call began, and the term has changed since. So
-                # an earlier attempt of this call has promoted it on the previous leader: report
-                # success.
+                # The member was a learner when this call began, and the term has changed since. An
+                # earlier attempt of this call has probably promoted it on the previous leader, so
+                # report success.
                 return self.members()
             raise
 

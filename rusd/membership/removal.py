@@ -12,8 +12,8 @@ from rusd.runtime.log import Logger
 from rusd.statemachine.membership import Membership
 
 _EXIT_DELAY_ELECTION_TIMEOUTS: Final = 3
-"""For how many election timeouts a member keeps running after it has applied its own removal. The
-other members may still need its vote to elect a leader.
+"""For how many election timeouts a member keeps running after it has applied its own removal,
+unless a peer rejects it first. The other members may still need its vote to elect a leader.
 """
 _LEADER_WAIT_ELECTION_TIMEOUTS: Final = 2
 """For how many election timeouts a member waits after peers have reported its removal. If it has a

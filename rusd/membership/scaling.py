@@ -274,8 +274,8 @@ class Scaler:
         )
 
     def _apply(self, step: ScalingStep, state: ClusterState, voters: PodSet) -> None:
-        # Send the change to a member that stays. A member that is being removed may exit before it
-        # responds.
+        # Send a membership change to a member that stays, if one is serving. A member that is being
+        # removed may exit before it responds.
         urls = [
             url
             for ordinal, member in voters.members_by_ordinal(state.members).items()

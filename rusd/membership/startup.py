@@ -157,7 +157,8 @@ class StartupProcedure:
     async def _wait_for_own_names(self) -> None:
         """Waits until DNS resolves the host names in this member's peer URLs, which
         `check_bootstrap` needs to compare `--initial-advertise-peer-urls` with `--initial-cluster`.
-        An orchestrator may publish the names only after it has started the process.
+        An orchestrator may publish the names only after it has started the process. The wait ends
+        after `_OWN_NAME_TIMEOUT_S`, and is skipped unless `--initial-cluster-state` is "new".
         """
         advertised = {url.text for url in self._config.initial_advertise_peer_urls}
         differing = sorted(advertised.symmetric_difference(self._own_urls))
@@ -457,9 +458,9 @@ class StartupProcedure:
         disk = self._local_state.data_state
         summary = self._local_state.summary
         state = pb.ProcessState(
-            # Report unusable (stale, corrupt or quarantined) data as RETIRED. If it were reported
-            # as EMPTY, the peers could take this process for a new member, and bootstrap an empty
-            # cluster with it.
+            # Report unusable (stale, corrupt, superseded or quarantined) data as RETIRED. If it
+            # were reported as EMPTY, the peers could take this process for a new member, and
+            # bootstrap an empty cluster with it.
             phase=_PHASE_BY_DISK_STATE.get(disk, pb.RETIRED),
             name=self._config.name,
         )

@@ -109,7 +109,7 @@ class UpgradeFinalizer:
         running.
         """
         # Safety: finalization makes a rollback impossible, so it happens automatically only if
-        # --upgrade-finalize is set and the countdown is running.
+        # --upgrade-finalize is not 0 and the countdown is running.
         if self._countdown_started_at is None or not self._delay_s:
             return None
         return max(0.0, self._countdown_started_at + self._delay_s - self._loop.time())

@@ -70,8 +70,8 @@ class SourceReads:
             if role.is_writable:
                 return None
             # A standby may serve linearizable reads once it has confirmed its state with its
-            # source. A fenced primary (its writes were stopped for a promotion) keeps them waiting,
-            # because its standby may have taken over and accepted newer writes.
+            # source. A fenced primary (its writes were stopped, as for a promotion) keeps them
+            # waiting, because its standby may have taken over and accepted newer writes.
             with suppress(StandbyError):
                 if role.is_standby and await self._confirm_source(deadline - now()):
                     return None

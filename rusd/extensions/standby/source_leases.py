@@ -92,9 +92,9 @@ class RenewalDetector:
 
     def _record_readings(self, source: Observation, readings: dict[int, _Reading]) -> None:
         for lease, reading in readings.items():
-            # A baseline is the latest time at which the lease is known to have been renewed on
-            # etcd. This member may have forwarded a renewal since the TTL was read, so keep the
-            # later of the two times.
+            # A baseline is an upper bound on the time of the lease's last known renewal on etcd.
+            # This member may have forwarded a renewal since the TTL was read, so keep the later of
+            # the two times.
             forwarded_at = self._baselines[lease].time if lease in self._baselines else -inf
             self._record({lease: _Baseline(max(reading.latest, forwarded_at), source.term)})
 

@@ -198,18 +198,19 @@ def accepts_token(
     context: StandbyContext, monitor: RemoteMonitor, login: AuthIdentity, path: bytes
 ) -> bool:
     """Implements `RoleAvailability.accepts_token`."""
-    # Safety: accept a token without restrictions only if it is no older than the source's latest
-    # auth change. An older one may have been issued for a password that has since been changed.
+    # Safety: with the two exceptions below, accept a token only if it is no older than the source's
+    # latest auth change. An older one may have been issued for a password that has since been
+    # changed.
     if login.revision >= _newest_revision(context, monitor):
         return True
     if path == methods.KEEP_ALIVE.path.encode():
         # Accept an older token for lease renewals, or a change to another user would cost this
         # client its locks.
         return True
-    # While the source is unreachable, accept root's outdated token, so that an operator can still
-    # promote this standby. The token cannot change the source's data, because this member then
-    # forwards no writes.
+    # While the source is unreachable or no longer followed, accept root's outdated token, so that
+    # an operator can still promote this standby. The token cannot change the source's data, because
+    # this member then forwards no writes.
     is_cut_off = _source_for_logins(context, monitor) is None
     # Safety: the password behind this outdated token may have been changed on the source since, so
-    # the token is accepted only for root, and only while the source is unavailable.
+    # the token is accepted only for root, and only while this member cannot use the source.
     return is_cut_off and context.applied.auth_store.is_root(login)

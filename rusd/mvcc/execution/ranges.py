@@ -294,8 +294,8 @@ def _collect_kvs(
             yield from time_slice.pause_after(collected[-1], limit - moved - len(collected))
 
 
-# How many KeyValues `_collect_kvs` reads in its first batch, and in each later one. It checks the
-# clock after each batch.
+# The most KeyValues that `_collect_kvs` reads in its first batch, and in each later one. It checks
+# the clock at least after each batch.
 _INITIAL_BATCH_KEYS = 16
 _NORMAL_BATCH_KEYS = 128
 
