@@ -17,7 +17,7 @@ class ReplicationLimits:
     truncation_step_entries: int = 1000
     """The most entries between two points at which the log can be truncated."""
     points_in_memory: int = 100
-    """The number of recent truncation points whose entries stay in memory."""
+    """The maximum number of recent truncation points whose entries stay in memory."""
     max_inflight_bytes: int = MAX_INFLIGHT_BYTES
     """See `RaftConfig`."""
     health_interval_s: float = 5.0

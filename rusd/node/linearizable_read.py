@@ -208,9 +208,9 @@ class ReadIndexBatcher:
         """
         rounds = self._inflight_reads
         context = int.from_bytes(state.context, "big")
-        # Safety: ignore a response that matches no request in flight. It is a duplicate, or was
-        # meant for an earlier process, so its index may predate the waiting reads and make them
-        # stale.
+        # Safety: ignore a response that matches no request in flight. It is late, is a duplicate,
+        # or was meant for an earlier process, so its index may predate the waiting reads and make
+        # them stale.
         if not rounds or not rounds[0].context <= context <= rounds[-1].context:
             return
         while rounds and rounds[0].context <= context:
@@ -249,8 +249,8 @@ class ReadIndexBatcher:
         # could miss an acknowledged write.
         while waiting and waiting[0].index <= index:
             reads = waiting.pop(0).reads
-            # `reads` is empty if `_release_keyless` has already released them all, as reads that
-            # need not wait for writes of keys. There is then no latency to record.
+            # `reads` is empty if `_release_keyless` is in the middle of releasing them all, as
+            # reads that need not wait for writes of keys. There is then no latency to record.
             if reads:
                 self.read_latency.observe(self._loop.time() - reads[0].queued_at)
             self._complete_reads(reads, None)

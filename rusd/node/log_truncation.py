@@ -127,8 +127,8 @@ class LogTruncator:
             raw.compact(min(self._retained_points[-1].index, raw.applied))
 
     def _release_entries(self) -> None:
-        """Stops retaining the entries that have left memory and that no lagging follower needs, so
-        that the WAL may delete them.
+        """Stops retaining the entries that have left memory, so that the WAL may delete them. Keeps
+        those that a lagging follower needs, unless that follower should get a snapshot instead.
         """
         raw = self._replica.raw
         was_retaining = bool(self._least_lag_bytes)

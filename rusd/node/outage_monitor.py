@@ -26,7 +26,7 @@ _MAX_SAMPLE_S: Final = 0.02
 _MAX_SAMPLE_ATTEMPTS: Final = 3
 _DELAY_FRACTION: Final = 0.25
 """A delay of the event loop, or of a link, is logged from this fraction of the election timeout on.
-A few such delays in a row cause an election.
+A delay that is a few times as long can cause an election.
 """
 _LEADERLESS_ELECTION_TIMEOUTS: Final = 3
 """The number of election timeouts without a leader after which that is logged. An ordinary failover

@@ -23,7 +23,7 @@ class ProposedBatch(NamedTuple):
     requests: list[EntryRequest]
     arrived_at: float
     """The time from which the batch's timeout runs, on the event loop's clock: the arrival of its
-    oldest request or, for a batch from the backlog, of its newest.
+    oldest request or, for a batch from the backlog, when its newest request entered the backlog.
     """
     proposed_at: float
     size_bytes: int

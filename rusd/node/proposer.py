@@ -15,8 +15,9 @@ The model: a request passes through up to three places.
    leader, until this member applies it. `EntryApplier` then responds to its requests.
 
 The *cost* of a request is the estimated time to apply it. A batch of several requests costs at most
-10 ms, and no batch is proposed while those in flight cost 25 ms or more, so the log never holds
-much unapplied work. If batches take much longer than estimated, the estimates are scaled up.
+10 ms, and no batch is proposed while those in flight cost 25 ms or more (not counting any that are
+presumed lost), so the log never holds much unapplied work. If batches take much longer than
+estimated, the estimates are scaled up.
 
 A request is applied at most once. It is proposed again only when an entry of a later term proves
 that its batch can no longer commit. See `rusd.node.replica` for the other durability invariants.
@@ -111,7 +112,7 @@ class ProposalLimits(NamedTuple):
     """The estimated time to apply a full batch."""
     max_inflight_cost_s: float = 0.025
     """No batch is proposed while the estimated time to apply this member's in-flight batches is at
-    least this long.
+    least this long. Batches that are presumed lost do not count.
     """
 
 
@@ -259,9 +260,9 @@ class Proposer:
         while True:
             request = self._backlog.shed()
             if request is not newest and _is_periodic_checkpoint(request):
-                # Never reject a queued lease checkpoint: the lessor would go on waiting for it, and
-                # would not checkpoint those leases again until the leader changes. Put the
-                # checkpoint back, and reject the new request instead.
+                # Never reject a periodic lease checkpoint that was already accepted: the lessor
+                # would go on waiting for it, and would not checkpoint those leases again until the
+                # leader changes. Put the checkpoint back, and reject the new request instead.
                 self._backlog.extend([request], request.arrived_at)
                 (request,) = self._backlog.remove(lambda each: each is newest)
             missing_bytes -= len(request.message)
@@ -724,7 +725,9 @@ _TIMEOUT_CHECK_INTERVAL_S: Final = 0.25
 _BATCH_INTERVAL_S: Final = 0.00075
 """The part of the interval after a batch that does not depend on its size. See `Proposer._pace`."""
 _REQUEST_INTERVAL_S: Final = 0.0001
-"""The time that each request of a batch adds to the interval after that batch."""
+"""The time that each request of a batch adds to the interval after that batch, until the interval
+reaches `batch_interval_s`.
+"""
 _BURST_CREDIT_S: Final = 0.005
 """The most idle time that the token bucket saves up, so that a short burst need not wait."""
 _TIMER_RESOLUTION_S: Final = 0.001

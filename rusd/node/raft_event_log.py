@@ -51,9 +51,9 @@ class RaftEventLog:
         previous = self._leader
         self._leader = raw.leader
         if raw.leader != NO_MEMBER and raw.term != self._leader_term:
-            # Reset the log's rate limit for each new term's leader, so that this leader and the
-            # cause of the next failover are always logged. Losing and regaining the same leader
-            # within one term stays rate-limited.
+            # Reset the log's rate limit for each new term's leader, so that earlier lines suppress
+            # neither this leader's line nor the cause of the next failover. Losing and regaining
+            # the same leader within one term stays rate-limited.
             self._leader_term = raw.term
             self.throttle.reset()
         elif raw.leader == previous:
@@ -114,7 +114,8 @@ class RaftEventLog:
             f"with the log {_describe(event.log_end)}"
         )
         if event.is_pre_vote:
-            # The pre-vote's outcome is logged when it ends, so its start is only a debug line.
+            # A failed pre-vote is logged, and so is the election that follows a successful one. The
+            # start of a pre-vote is therefore only a debug line.
             self._log.debug(message)
         else:
             self.throttle.event("info", "candidacy", message)

@@ -527,8 +527,9 @@ class Replica:
         if entries or hard_state is not None:
             self._start_write(lambda wal: wal.write(entries, hard_state), ready)
         elif ready.messages_after_sync and self._inflight_writes:
-            # These votes or acknowledgements may report state that an in-flight WAL write has yet
-            # to make durable. Queue an empty write behind it, and send them when that completes.
+            # These messages, such as votes and acknowledgements, may report state that an in-flight
+            # WAL write has yet to make durable. Queue an empty write behind it, and send them when
+            # that completes.
             self._start_write(lambda _: None, ready)
         elif ready.messages_after_sync:
             self._network.send(ready.messages_after_sync)
