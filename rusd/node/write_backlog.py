@@ -24,8 +24,9 @@ REQUEST_OVERHEAD_BYTES: Final = 1024
 """The approximate memory of a queued request and its call, without its message."""
 _MAX_PARSED_REQUESTS: Final = 64
 _MAX_PARSED_BYTES: Final = 4096
-"""In a backlog of more than `_MAX_PARSED_REQUESTS`, writes above this size and multi-key writes
-wait unparsed. Parsing copies their values, and can make a transaction 50 times as large.
+"""In a backlog of more than `_MAX_PARSED_REQUESTS`, puts and transactions wait unparsed if they
+exceed this size or have a nonzero `key_count` (estimated extra work). Parsing copies their values,
+and can make a transaction 50 times as large.
 """
 
 _MEMBER_FLOW: Final[Flow] = ("\0member", "")

@@ -407,8 +407,8 @@ class PeerConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Registers the new connection and sets its socket options."""
-        # A cast is needed: uvloop's transports have the methods of asyncio.Transport, but do not
-        # inherit from it.
+        # Use a cast, not an `isinstance` check: uvloop's transports have the methods of
+        # `asyncio.Transport`, but do not inherit from it.
         opened = cast(asyncio.Transport, transport)
         if self._closing:
             # The dial was cancelled while it was connecting. Do not register the connection: uvloop

@@ -151,7 +151,9 @@ class RaftCore:
         self._received_index = 0
         """The index up to which the log matches the current leader's, whether fsynced or not."""
         self._abstention_ticks = 0
-        """The remaining ticks during which this member does not campaign, after `step_down`."""
+        """The remaining ticks after `step_down` during which an election timeout does not make this
+        member campaign.
+        """
         self._leaderless_terms = 0
         """The number of terms in which this member has voted since it last knew a leader."""
         self._handlers: dict[Role, dict[int, MessageHandler]] = self._handlers_by_role()
@@ -259,8 +261,9 @@ class RaftCore:
         """Makes a leader a follower, and tells `successor` to campaign without waiting for it to
         catch up. This is for a leader that replicates too slowly for a normal leader transfer.
 
-        This member then abstains: it does not campaign for `_ABSTENTION_ELECTION_TIMEOUTS`. It
-        still votes, and the abstention expires in case no other member can win.
+        This member then abstains: it does not campaign for `_ABSTENTION_ELECTION_TIMEOUTS`, unless
+        leadership is transferred to it. It still votes, and the abstention expires in case no other
+        member can win.
         """
         if self.leader_state is not None:
             self.send_timeout_now(successor, reason)
@@ -667,9 +670,9 @@ class RaftCore:
             self._reject_append(message, message.index)
         elif not log.has_epoch(previous, epoch):
             # The local entry at `previous` has the expected index and term, but not the epoch ID (a
-            # random ID that each leader chooses). So two leaders have used the same term, after a
-            # disk lost data. Comparing terms cannot find where the logs differ, so have the leader
-            # resend everything after this member's commit index.
+            # random ID that each leader chooses). So two leaders have used the same term, for
+            # example after a disk lost data. Comparing terms cannot find where the logs differ, so
+            # have the leader resend everything after this member's commit index.
             self._reject_append(message, log.commit)
         elif log.merge(entries):
             last = previous + len(entries)

@@ -1,7 +1,8 @@
 """The decisions that the Raft core reports, so that the node can log them with their reasons.
 
-Events are only for people: nothing in the core reads them. A cluster with a stable leader produces
-none, so they cost nothing per request or per heartbeat. Members are identified by their IDs.
+Events are only for people: nothing in the core reads them. A stable leader and followers that keep
+up with it produce none, so events cost nothing per request or per heartbeat. Members are identified
+by their IDs.
 """
 
 from dataclasses import dataclass
@@ -90,7 +91,7 @@ class StepDownReason(Enum):
     TRANSFERRED = 3
     """The transferee, which has started its campaign."""
     YIELDED = 4
-    """The successor, which was told to campaign although it has not caught up."""
+    """The successor, which was told to campaign whether or not it has caught up."""
     NOT_A_VOTER = 5
     """The successor."""
 
@@ -106,7 +107,11 @@ class SteppedDown:
 
 @dataclass(frozen=True, slots=True)
 class TransferRequested:
-    """`leader` transfers the leadership of `term` to `transferee`. Both of them report this."""
+    """`leader` transfers the leadership of `term` to `transferee`.
+
+    The leader reports this when it starts a normal transfer, and the transferee when it is told to
+    campaign.
+    """
 
     term: int
     leader: int

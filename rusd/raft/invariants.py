@@ -53,8 +53,8 @@ def _index_violation(log: RaftLog) -> str | None:
         return "the commit index is below the durable one"
     change = log.committed_conf_index
     # A configuration change may be applied only once a commit index that covers it is fsynced. A
-    # change that arrives within a snapshot is exempt, because accepting the snapshot advances
-    # `applying` before any fsync. Such a change is at or below `compacted`.
+    # change that was committed in the local log is exempt if a snapshot has since covered it (it is
+    # at or below `compacted`), because accepting a snapshot advances `applying` before any fsync.
     if log.durable_commit < change <= log.applying and change > log.compacted:
         return "a configuration change is applied before its commit index is durable"
     return None

@@ -625,7 +625,7 @@ class Leader:
         was in `term` (thesis, 6.4; decision 0087).
 
         To rule out a newer leader, a quorum must have been in this leader's term after the read
-        arrived. A request of this term proves that for its sender, so heartbeats are needed only if
+        arrived. A request of this term proves that for its sender, so it needs heartbeats only if
         the sender and the leader are not a quorum.
         """
         has_room = len(self.reads) + len(self._early_reads) < _MAX_WAITING_READS

@@ -142,8 +142,9 @@ class SnapshotSender:
             return
         previous = self._active_transfers.get(message.to)
         if previous is not None:
-            # Cancel the running transfer to this follower. It is from an earlier term, because
-            # within one term the Raft core requests no second snapshot before the first has ended.
+            # Cancel the running transfer to this follower. It is normally from an earlier term,
+            # because within a term the Raft core waits for the transfer's result, or for a response
+            # from the follower, before it requests another snapshot.
             previous.task.cancel()
         task = self._tasks.start(self._send(message))
         self._active_transfers[message.to] = _ActiveTransfer(message, task)

@@ -238,8 +238,8 @@ class StagedKeyspace:
     def close(self) -> None:
         """Closes the database and frees its memory. Blocks, so call it on a worker thread."""
         self.keyspace.free_index()
-        # Closing can fail while a RocksDB compaction is running. The database then closes after the
-        # compaction, so the error is ignored.
+        # Ignore errors, because this database is being discarded. If a RocksDB compaction is
+        # running, the database closes after it.
         with suppress(Exception):
             self.engine.close()
         del self.engine, self.keyspace, self.lessor
