@@ -229,7 +229,8 @@ class Progress:
             # The follower has rejected an entry that it acknowledged earlier, so it has lost
             # entries. Keep `match` until it has responded to a heartbeat. A heartbeat's commit
             # index is capped at `match`, so resetting `match` now would hide the loss from the
-            # follower, which must stop if it has lost committed entries.
+            # follower, which must stop if it has lost committed entries (unless it runs with
+            # --unsafe-no-fsync).
             self.has_lost_entries = True
             return False
         self.next = max(min(index, hint + 1), self.match + 1)

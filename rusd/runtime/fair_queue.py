@@ -52,7 +52,7 @@ class StepTimer:
         self.now = now
         # The OS may have suspended the process during a long step, so count only its CPU time. A
         # short step cannot hide a long suspension, so count its elapsed time. That also keeps
-        # simulations deterministic: their clock stands still during a step, unlike CPU time.
+        # simulations deterministic: their clock barely moves during a step, unlike CPU time.
         return elapsed_s if elapsed_s < _MIN_PAUSE_S else self._cpu_s - cpu_before_s
 
 

@@ -25,7 +25,7 @@ class MemoryPlan:
     max_share_bytes: int
     """The upper limit on the pool's share for stored data, and on its share for transfers."""
     min_share_bytes: int
-    """The memory that watchers are guaranteed. Transfers and the write queue get as much."""
+    """The memory that watchers, transfers and the write queue are each guaranteed."""
     value_cache_bytes: int
     block_cache_bytes: int
 

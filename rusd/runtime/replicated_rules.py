@@ -42,7 +42,8 @@ Their number matters as well as their size, because each may also read the trans
 # The limit on the stored values that a transaction may copy.
 
 MAX_COPIED_BYTES = 16 << 20
-"""A transaction is rejected if its puts with `ignore_value` copy more stored bytes than this.
+"""The limit on the stored bytes that a transaction's puts with `ignore_value` copy. The last such
+put may overshoot it. If an earlier one does, the transaction is rejected.
 
 The same limit applies to a write batch. All other values are part of their log entry, whose size is
 limited anyway.

@@ -136,9 +136,10 @@ class Extension:
         """Starts the extension's background work. The member may have no leader yet."""
 
     async def wait_until_ready(self) -> None:
-        """Waits until the extension is ready. The member does not serve clients before that.
+        """Waits until the extension is ready.
 
-        It is called after the member has applied the committed log.
+        It is called after the member has applied the committed log. The client listeners stay
+        closed until it returns, unless the member needs an operator.
         """
 
     def findings(self) -> Iterable[Finding]:

@@ -21,9 +21,10 @@ def check_role(config: Config, role: StandbyState) -> None:
             "by this member's data, the cluster is a standby or is finishing its promotion, but the"
             " standby extension is off. Add standby to --extensions, and start the member again"
         )
-    # Safety: a cluster that has data and was never a standby must not become one, because a standby
-    # holds only what it has copied from its source. That includes every restored backup, which
-    # cannot show whether primary and standby swapped roles after the backup was taken.
+    # Safety: a cluster that has data and was never a standby must not become one through
+    # --standby-of, because a standby holds only what it has copied from its source. That includes
+    # every restored backup, which cannot show whether primary and standby swapped roles after the
+    # backup was taken.
     if config.standby_of and not (role.state.version or role.is_pristine):
         raise BootstrapError(
             "--standby-of: this cluster already has data, its own or from a restore, which was left"
@@ -34,7 +35,8 @@ def check_role(config: Config, role: StandbyState) -> None:
 
 
 def guard_role(config: Config, role: StandbyState, fail: Callable[[Exception], None]) -> None:
-    """Calls `fail` if the cluster becomes a standby while this member's standby extension is off.
+    """Calls `fail` if the cluster is or becomes a standby, or is finishing its promotion, while
+    this member's standby extension is off.
 
     If such a member became the leader, it would copy nothing from the source, and would expire
     leases that the former source still renews.

@@ -178,8 +178,8 @@ def _import_optional_modules(config: Config) -> None:
 
     By that time, an upgrade may have replaced their files with those of another version.
     """
-    # --join and discovery contact the cluster through rusd's client. They can run again long after
-    # startup, if the member loses its data, so load the client now.
+    # --join and --discovery-token use rusd's client. They can run again long after startup, if the
+    # member loses its data, so load the client now.
     if config.join or config.uses_discovery:
         configure_grpc()
         import_module("rusd.client.api")
@@ -229,8 +229,8 @@ async def _serve(
         stop(error)
 
     stop_on_signals(loop, log, stop)
-    # Check the tracing, TLS and token flags before `Member.open`, so that an invalid flag does not
-    # leave a new data directory behind.
+    # Check the tracing, TLS and token flags before `Member.open`, so that an invalid flag is
+    # rejected before a new member's database and WAL are created.
     tracing = create_tracer(config, log)
     tls = setup_tls(config, log)
     token_factory = parse_auth_token_flag(config.auth_token, config.auth_token_ttl)
@@ -351,7 +351,8 @@ async def _serve_clients(
         # listeners stay open, so that clients get an error that explains why it does not serve.
         with suppress(DivergedError):
             ready.result()
-        # A learner rejects most calls, so it reports readiness only after its promotion.
+        # A learner that is not a read replica rejects most calls, so it reports readiness only
+        # after its promotion.
         if member.storage.membership.awaits_promotion:
             ready = asyncio.create_task(wait_for_own_promotion(member.storage.membership))
             await asyncio.wait((ready, stopped), return_when=asyncio.FIRST_COMPLETED)

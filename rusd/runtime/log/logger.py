@@ -37,7 +37,7 @@ _SILENT = 6
 # Every line begins with these fields. A caller's field of the same name is prefixed with `_`.
 _RESERVED_FIELDS = frozenset(("level", "ts", "caller", "msg"))
 _MEMBER_ID_FIELDS = ("peer_id", "peer-id", "remote_peer_id", "remote-peer-id", "leader_id")
-"""The fields that hold a member's ID in hexadecimal."""
+"""The fields with a member's ID, in hexadecimal, for which `with_member_names` adds the name."""
 
 
 class Logger:

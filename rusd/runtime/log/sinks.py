@@ -308,7 +308,7 @@ class _RotatingFileSink(_FileSink):
 
 
 def _compress(path: str) -> None:
-    # These modules are imported only here, because few members compress their logs.
+    # The import of gzip is deferred to here, because few members compress their logs.
     import gzip
     import shutil
 

@@ -5,8 +5,9 @@ Logging each would bury the cause, and logging only the first would hide how lon
 
 So each line belongs to a topic, such as the link to one peer. A line is written at once if its
 message differs from the topic's previous one, but only the first six times. Other lines are held
-back, and the latest is written as a summary 10 s after the topic began, then after 20, 40, 80 s and
-so on, and at least every five minutes. A topic that has been quiet for a minute starts afresh.
+back, and the latest is written as a summary whenever the topic's age has doubled since its last
+written line, at intervals of 10 s to five minutes. A topic that has been quiet for a minute starts
+afresh, unless it is a condition that still holds.
 
 For example, a link that fails and recovers every second for ten minutes yields 13 lines: three
 failures, three recoveries and seven summaries. The debug level also has the held-back events.
