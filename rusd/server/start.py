@@ -92,5 +92,5 @@ def _has_data(config: Config) -> bool:
     try:
         return has_member_data(Path(config.data_dir))
     except OSError:
-        # The data directory is unreadable. `Member.open` runs into the same error, and reports it.
+        # The data directory is unreadable. `run` hits the same error later, and reports it.
         return False

@@ -34,7 +34,8 @@ def remove_in_steps(path: Path, is_urgent: Callable[[], bool]) -> None:
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_NOFOLLOW)
     except OSError:
-        # Without write access the file cannot be truncated in steps, but it can still be unlinked.
+        # A file that cannot be opened for writing, such as a read-only file or a symbolic link,
+        # cannot be truncated in steps. It can still be unlinked.
         descriptor = None
     try:
         path.unlink()

@@ -4,10 +4,11 @@ A member creates, renames and deletes its files by path. The lock of `lock_direc
 directory, not to its path: after `rm -rf DIR` or `mv DIR OLD`, a new DIR is unlocked, although the
 member would write into it. That lock is also released while a member restarts within its process.
 
-A *claim* on a path is therefore held by the directories above it, until the process exits. In each
-of them, it is a shared lock on the one byte whose offset is a hash of the rest of the path. For
-/var/lib/rusd on the root file system, those are byte hash("rusd") of /var/lib, hash("lib/rusd") of
-/var, and so on. Nothing is written, and other paths are not affected.
+A *claim* on a path is therefore held by the directories above it too, up to the nearest mount
+point, until the process exits. In each directory, it is a shared lock on the one byte whose offset
+is a hash of the rest of the path. For /var/lib/rusd on the root file system, those are byte
+hash(".") of /var/lib/rusd, hash("rusd") of /var/lib, hash("lib/rusd") of /var, and so on. Nothing
+is written, and other paths are not affected.
 
 The locks are Linux's open file description locks (see fcntl(2)). A classic POSIX lock would be
 released whenever the process closes any descriptor of that directory. On other systems, and in a

@@ -56,7 +56,7 @@ _NEW_WAL_FILES: Final = ("*.log", "next")
 
 
 class RestoreError(Exception):
-    """A restore was refused, because the data or WAL directory is not empty or is in use."""
+    """A restore was refused, for example because the data or WAL directory is not empty."""
 
 
 @dataclass(frozen=True, slots=True)

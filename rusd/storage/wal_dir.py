@@ -102,7 +102,7 @@ def pair_wal(
         return paired
     wal_id = found if found and not is_new else random_bytes(WAL_ID_BYTES).hex()
     if wal_id != found:
-        # Safety: a new database is taking over an unused WAL, which may belong to a restored
+        # Safety: if a new database is taking over an unused WAL, that may belong to a restored
         # database whose disk is not mounted yet. Give the WAL a new ID, so that the restored
         # database later rejects it instead of replaying the new database's entries.
         change_wal_id(wal_dir, wal_id)

@@ -128,8 +128,8 @@ class MemberProcess:
     def close(self) -> None:
         """Kills the process, if there is one."""
         if self._process is not None:
-            # This is harmless if the process has already exited. It has not been waited for, so the
-            # signal cannot reach another process with the same PID.
+            # This is harmless if the process has already exited. `send_signal` then does nothing,
+            # so the signal cannot reach another process with the same PID.
             self._process.send_signal(signal.SIGKILL)
             self.wait_exit()
 

@@ -97,7 +97,7 @@ def _create_acceptor(settings: TlsConfig, verifier: PeerCertVerifier, log: Logge
 
 def max_pending_client_handshakes() -> int:
     """Returns how many handshakes fit into an eighth of the member's memory, and into half of its
-    file descriptors. With 2 GiB, that is 4,096.
+    file descriptors. With 2 GiB and enough descriptors, that is 4,096.
 
     A lower limit would abort the handshakes of a fleet that reconnects over a slow link.
     """
