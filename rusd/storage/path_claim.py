@@ -25,6 +25,10 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
+# These fcntl commands have the same numbers on all of Linux's architectures. Python's `fcntl` lacks
+# them if it was built against the headers of an old system, as portable builds often are.
+_F_OFD_GETLK: Final = 36
+_F_OFD_SETLK: Final = 37
 _FLOCK: Final = struct.Struct("hhqqi4x")
 """Linux's `struct flock`: type, whence, start, length, process ID."""
 _NOT_LOCKABLE_ERRNOS: Final = (
@@ -41,14 +45,14 @@ def claim_path(path: Path) -> None:
     if sys.platform == "linux":
         # Never close the descriptors, because that would release their locks. The claim must last
         # until the process exits, since its threads may write below `path` until then.
-        list(_lock_ancestors(path, fcntl.F_OFD_SETLK, fcntl.F_RDLCK))
+        list(_lock_ancestors(path, _F_OFD_SETLK, fcntl.F_RDLCK))
 
 
 def is_path_claimed(path: Path) -> bool:
     """Returns whether any process, including this one, has claimed a path. Raises OSError."""
     is_claimed = False
     if sys.platform == "linux":
-        for descriptor, found in _lock_ancestors(path, fcntl.F_OFD_GETLK, fcntl.F_WRLCK):
+        for descriptor, found in _lock_ancestors(path, _F_OFD_GETLK, fcntl.F_WRLCK):
             os.close(descriptor)
             is_claimed |= found != fcntl.F_UNLCK
     return is_claimed

@@ -61,3 +61,13 @@ def test_claim_ignores_only_a_file_system_without_locks(
     with pytest.raises(OSError, match="Input/output"):
         is_path_claimed(tmp_path)
     assert not descriptors
+
+
+def test_claim_works_on_a_python_built_with_old_headers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("F_OFD_GETLK", "F_OFD_SETLK"):
+        monkeypatch.delattr(fcntl, name, raising=False)
+    assert not is_path_claimed(tmp_path)
+    claim_path(tmp_path)
+    assert is_path_claimed(tmp_path)
