@@ -50,6 +50,7 @@ from rusd.peers.transport import PeerTransport
 from rusd.raft.history import History
 from rusd.runtime.log import NULL_LOGGER, Logger
 from rusd.statemachine.epochs import EMPTY_CLUSTER_EPOCH
+from rusd.storage.datadir import PENDING_RESTORE_DIR
 
 _TOKEN_BYTES: Final = 16
 _REJOIN_TIMEOUT_S: Final = 30.0
@@ -191,7 +192,7 @@ class StartupProcedure:
             except LookupFailedError as error:
                 action = Wait(str(error))
             if self._directory_inodes() != mounts:
-                self._log.warn("a volume was mounted or replaced; inspecting the data again")
+                self._log.warn("data was mounted, replaced or restored; inspecting it again")
                 raise RestartError
             match action:
                 case Resume():
@@ -224,11 +225,12 @@ class StartupProcedure:
         return action
 
     def _directory_inodes(self) -> list[tuple[int, int] | None]:
-        """Returns device and inode of `member/` and of --wal-dir. A mount or a restore changes
-        them.
+        """Returns device and inode of `member/`, of a pending restore and of --wal-dir. A mount or
+        a restore changes them.
         """
         found: list[tuple[int, int] | None] = []
-        for path in filter(None, (f"{self._config.data_dir}/member", self._config.wal_dir)):
+        inside = (f"{self._config.data_dir}/{name}" for name in ("member", PENDING_RESTORE_DIR))
+        for path in filter(None, (*inside, self._config.wal_dir)):
             try:
                 status = Path(path).stat()
                 found.append((status.st_dev, status.st_ino))

@@ -367,7 +367,7 @@ def test_waiting_process_logs_each_new_reply_once(bed: ScriptedTestbed) -> None:
     assert (len(sent.token), sent.incarnation, sent.is_read_replica) == (16, b"i", True)
 
 
-@pytest.mark.parametrize("name", ["member", "wal"])
+@pytest.mark.parametrize("name", ["member", "member.restored", "wal"])
 def test_startup_begins_again_if_a_volume_appears(
     bed: ScriptedTestbed, tmp_path: Path, name: str
 ) -> None:
