@@ -292,7 +292,8 @@ class AuthService:
         availability = self._availability
         # A standby cluster whose copy of the passwords may be outdated forwards logins to the
         # primary cluster. In that case, skip the cache of correct passwords, so that each login
-        # first waits for bcrypt here. Only that delay keeps a flood of logins from the primary.
+        # first waits for bcrypt here. That wait is the only limit on the rate of forwarded logins,
+        # which could otherwise flood the primary.
         use_cache = not availability.are_passwords_outdated
         is_match = await self._hasher.verify(password, hashed, source, use_cache=use_cache)
         await availability.poll_users()

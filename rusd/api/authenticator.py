@@ -181,8 +181,9 @@ class Authenticator:
         valid user. Such a call is either rejected, or dispatched again once its token is known.
         """
         is_large = len(message) > MAX_ANONYMOUS_REQUEST_BYTES and self.store.enabled
-        # Safety: parsing a large request takes time and memory, which a client that has not logged
-        # in must not be able to use up. So the observer gets an empty message instead.
+        # Safety: the callers, such as the audit log, parse the bytes that this method returns.
+        # Parsing a large request takes time and memory, which a client that has not logged in must
+        # not be able to use up. So return empty bytes in place of such a request.
         return b"" if is_large and not self.user_of(connection, head) else message
 
     def report_denial(

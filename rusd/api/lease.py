@@ -109,9 +109,10 @@ class LeaseService:
 
     def rpcs(self) -> list[Rpc]:
         """Returns the service's RPCs."""
-        # A `Read` without a `scope` does not wait for ReadIndex before it executes. If these two
-        # must wait, they do so later, in `PrimaryLeases`: in an ordinary cluster that asks this
-        # cluster, but in a standby cluster it asks the primary one, which owns the leases.
+        # The next two reads set no `scope`, so the pipeline executes them without waiting for
+        # ReadIndex. Any waiting that they need happens later, in `PrimaryLeases`, which queries the
+        # cluster that owns the leases. That is normally this cluster, but a standby cluster queries
+        # the primary cluster that it copies.
         ttl_read: Read[LeaseTimeToLiveRequest] = Read(
             parse=LeaseTimeToLiveRequest.FromString,
             execute=self._time_to_live,

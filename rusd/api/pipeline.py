@@ -465,8 +465,9 @@ class Pipeline:
             client.fail(tag, errors.MALFORMED_REQUEST)
             return
         if (rejection := read.validate(request)) is not None:
-            # As in etcd, a unary call reports an invalid token in preference to an invalid request.
-            # This matters only for Range: other unary reads had their token checked on arrival.
+            # As in etcd, if a unary call's request and auth token are both invalid, report the
+            # token. Only Range needs this check, because its token is normally checked later, after
+            # ReadIndex. Other unary reads had their token checked on arrival.
             is_unary = not isinstance(client, StreamedCall)
             if is_unary and self.authenticator.has_invalid_token(client, head):
                 rejection = errors.INVALID_AUTH_TOKEN

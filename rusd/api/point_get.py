@@ -33,7 +33,8 @@ _MAX_SMALL_BYTES: Final = 8 << 10
 _MAX_LARGE_BYTES_PER_BATCH: Final = 4 << 20
 """The total of the values over `_MAX_SMALL_BYTES` that a batch returns without a reservation."""
 
-# The results of `classify_range`. They are plain integers, which compiled code need not look up.
+# The results of `classify_range`. They are integer constants instead of an enum, because mypyc
+# inlines such constants, and the compiled code need not look them up.
 OTHER_RANGE: Final = 0
 LINEARIZABLE_GET: Final = 1
 SERIALIZABLE_GET: Final = 2

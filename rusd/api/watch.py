@@ -112,9 +112,10 @@ class WatchService:
         after they have changed, and after stored data has grown.
         """
         used = self.watcher_bytes + self.hub.range_count * _RANGE_BYTES
-        # `rebalance` returns how much memory watchers may use. The streams' own overhead is not in
-        # `used`, because the memory budget for requests and responses counts it. Add it to this
-        # comparison anyway, so that watchers leave that budget enough room for their streams.
+        # `rebalance` records `used`, and returns how much memory watchers may use. Watchers share a
+        # memory pool with the budget for requests and responses. Each stream's fixed overhead
+        # counts against that budget, so it is not part of `used`. Still add the overhead when
+        # checking the limit, so that watchers leave the budget enough room for their streams.
         excess = used + len(self.streams) * STREAM_OVERHEAD_BYTES - self._pool.rebalance(used)
         if excess > 0 and self.watcher_bytes and not self.hub.is_purging:
             for stream in _streams_of_heaviest_connection(self.streams):
@@ -499,9 +500,10 @@ class WatchStream:
         """Reports that all events up to `revision` were sent, to no watcher that starts later."""
         self._drop_reached_start_revisions(revision)
         if revision < self._last_created_at_revision:
-            # A response for the whole stream would give a watcher that was created after `revision`
-            # a revision from before its creation, so postpone that response. New watchers could
-            # keep postponing it, so send each older watcher its own now.
+            # A watcher was created after `revision`. A progress response for the whole stream would
+            # tell that watcher a revision from before its creation, so postpone the response. A
+            # series of new watchers could keep postponing it, so send each older watcher an
+            # individual progress response now.
             older = [each for each in self.watchers if each.next_revision <= revision + 1]
             older = [each for each in older if each.id not in self._future_start_revisions]
             self._progress_requests = [self._keyspace.revision]

@@ -198,9 +198,10 @@ class PasswordHasher:
             self._running_jobs.clear()
 
     def _dispatch_jobs(self) -> None:
-        # Start a job, even one whose password is in the cache of correct passwords, only while a
-        # bcrypt thread is idle, so that every wrong guess costs a hash. Otherwise an attacker could
-        # test guesses for free, by abandoning each login that does not succeed immediately.
+        # Start a job only while a bcrypt thread is idle, even if its password is in the cache of
+        # correct passwords. Every wrong guess then costs a hash. If the cache responded while all
+        # threads are busy, a login that has to wait would reveal that its password is wrong. An
+        # attacker could abandon that login before it is hashed, and so test guesses for free.
         while (
             self._idle_threads > self._recent_cache_hits
             and (self._admin_jobs or len(self._login_jobs))

@@ -54,9 +54,10 @@ def _refuse_earlier_data(data: Path, wal: str) -> None:
     """Raises OSError if a conversion would overwrite a database or a WAL that rusd has used."""
     member = data / "member"
     renamed_snap = member / _RENAMED_SNAP_DIR
-    # An empty `snap.etcd` marks an interrupted conversion, but an operator may also have emptied
-    # that directory after a finished one. A conversion writes no log entry, so an entry in rusd's
-    # WAL proves that a member has run on the data.
+    # Read rusd's WAL to find out whether an earlier conversion was interrupted. Such a conversion
+    # leaves an empty `snap.etcd` directory, but an operator may also have emptied that directory
+    # after a finished conversion. A conversion writes no log entry, so an entry in the WAL proves
+    # that a member has run on the converted data.
     frames = read_intact_frames(last_wal_directory(data, wal))
     # Safety: existing data of rusd may be overwritten only if an interrupted conversion left it.
     # Any other data may have writes that etcd's snap/db lacks.

@@ -51,7 +51,9 @@ def main() -> NoReturn:
         try:
             serve.main(prog_name="rusd", windows_expand_args=False)
         except ModuleNotFoundError:
-            # Commands import the server's packages on first use, so the client's commands work.
+            # On a Python version that is too new for the server, the server's dependencies are not
+            # installed. Client commands still work, because those packages are imported only on
+            # first use. If a command fails to import a module on such a Python, explain why.
             if message := unsupported_python_message():
                 sys.exit(f"rusd: {message}")
             raise

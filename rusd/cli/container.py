@@ -280,8 +280,10 @@ def member_owner(data_dir: Path, volumes: Volumes) -> tuple[int, int]:
     status = _closest_status(data_dir)
     is_new = not exists(data_dir / "member")
     is_writable = not _is_only_for_root(status, os.W_OK)
-    # Bitnami's variables do not select Bitnami's user for data under /var/lib/rusd, because rusd's
-    # own Helm chart, which keeps its data there, sets one of those variables too.
+    # A container that sets one of Bitnami's auth variables, such as ETCD_ROOT_PASSWORD, was
+    # probably configured for Bitnami's image, and may need that image's user ID. But rusd's own
+    # Helm chart sets such a variable too. The chart keeps its data under /var/lib/rusd, so ignore
+    # the variables for a data directory there.
     if _is_for_bitnami(os.environ) and not data_dir.is_relative_to(volumes.rusd):
         top = volumes.containing(data_dir) or volumes.root
         is_bitnamis = not _is_only_for_root(top.stat(), os.W_OK if top == data_dir else os.X_OK)
@@ -312,9 +314,10 @@ def become_owner(data_dir: Path) -> None:
             os.setgid(group)
             os.setuid(user)
         except PermissionError as error:
-            # The process lacks the capabilities to switch users. It must not stay root if another
-            # user's data exists, because that user could not read the files that root adds. It must
-            # not replace Bitnami's user either, because that image never runs etcd as root.
+            # The process lacks the capabilities to switch users. Continue as root, but fail in two
+            # cases. If another user's data exists, that user could not read the files that root
+            # adds. If the intended user is Bitnami's, running as root would depart from Bitnami's
+            # image, which never runs etcd as root.
             if exists(data_dir / "member") or (user, group) == _BITNAMI_OWNER:
                 raise ConfigError(
                     f"cannot switch to the owner of {data_dir} without the capabilities SETUID "
@@ -348,9 +351,10 @@ def _prepare_member(args: Sequence[str]) -> Path | None:
     # it skips the check that rejects an empty data directory next to etcd's files.
     if not config.standby_of:
         check_volumes(data_dir, volumes)
-    # A --data-dir that is on no volume gets a warning instead of an error if it is clearly
-    # deliberate: absolute, or already in use. A new relative path may have been on the volume in
-    # etcd's or Bitnami's image, which can have another working directory.
+    # `_check_directories` can reject a data directory that is on no volume, because its data would
+    # be lost with the container. That error becomes a warning if --data-dir is clearly deliberate:
+    # absolute, or already in use. A new relative path may be a mistake: in etcd's or Bitnami's
+    # image, which can have another working directory, it may have been on the volume.
     is_clear = os.path.isabs(config.data_dir) or has_member_data(data_dir)
     is_explicit = flags.get("data-dir") == config.data_dir and is_clear
     _check_directories(config.data_dir, config.wal_dir, volumes, is_explicit=is_explicit)

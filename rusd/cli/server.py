@@ -156,7 +156,8 @@ def _version_text() -> str:
 
     try:
         rocksdict_version = importlib.metadata.version("rocksdict")
-    except importlib.metadata.PackageNotFoundError:  # this Python runs only the client
+    except importlib.metadata.PackageNotFoundError:
+        # rocksdict is not installed on a Python version that is too new to run the server.
         rocksdict_version = "not installed"
     return "\n".join(
         (

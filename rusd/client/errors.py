@@ -131,7 +131,8 @@ STALE_TOKEN_ERRORS: Final = (
     "etcdserver: revision of auth store is old",
     USER_EMPTY,
     "etcdserver: the login has ended, log in again",
-    # etcd 3.5's Maintenance service returns the first three errors with their internal texts.
+    # etcd 3.5's Maintenance service reports the first three errors of this tuple with the following
+    # texts instead, which are etcd's internal ones.
     "auth: invalid auth token",
     "auth: revision in header is old",
     "auth: user name is empty",

@@ -147,7 +147,8 @@ class AsyncLock:
 
     def _own_item(self) -> KeyValue:
         acquisition = self._require_acquisition()
-        # Raise in a forked child, which must not fence its writes with its parent's lock.
+        # Raise in a forked child. The lock belongs to the parent process, so the child must not use
+        # the lock's key or revision to prove that it holds the lock.
         acquisition.session._transport.check_process()
         return acquisition.item
 
@@ -254,9 +255,9 @@ class AsyncLock:
             else:
                 session = SessionShare(store, self._shared_session, self._prefix)
             if item := await self._contend(session, deadline):
-                # If the caller released the lock inside its `with` block, it is now acquiring it
-                # again within that block. Mark the new acquisition so that the block's end releases
-                # it.
+                # The caller may have released the lock inside a `with` block, and now be acquiring
+                # the lock again within the same block. In that case, mark the new acquisition as
+                # the block's own, so that leaving the block releases the lock.
                 if caller in self._released_early:
                     self._released_early.discard(caller)
                     is_block = True

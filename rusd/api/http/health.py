@@ -205,9 +205,10 @@ class HealthChecks:
         if self._probe.has_timed_out:
             on_read(ReadTimeoutError())
         else:
-            # A LIVENESS read confirms the quorum, but does not wait for delayed key writes, so a
-            # long write does not fail this check. But it would miss a stalled write too. So use it
-            # only while `_probe` runs, whose periodic linearizable read detects stalls.
+            # Prefer a LIVENESS read. It confirms the quorum, but does not wait until delayed key
+            # writes are applied, so a long write does not fail this check. However, a stuck write
+            # would go unnoticed too. So use LIVENESS only while `_probe` is running. A stuck write
+            # makes the probe's periodic linearizable read time out, which is reported above.
             scope = ReadScope.LIVENESS if self._probe.is_running else ReadScope.CLUSTER
             self._reads.wait(scope, on_read)
 

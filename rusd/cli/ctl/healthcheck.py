@@ -15,8 +15,9 @@ from rusd.cli.ctl.session import CommandSession
 @command(
     "healthcheck",
     "",
-    # This flag replaces the global --endpoints, so that ETCDCTL_ENDPOINTS is not checked. That
-    # variable may list other members, whose failure must not restart this container.
+    # This flag replaces the global --endpoints, so that the command ignores ETCDCTL_ENDPOINTS. That
+    # variable may list other members. If one of those were down, the health check would fail, and
+    # this healthy container could be restarted.
     CtlFlag(("--endpoint", "--endpoints"), LIST, "http://127.0.0.1:2379", "Client URLs to check."),
     flag("timeout", CtlFlagType("seconds", float), 5.0, "Seconds to wait for a response."),
     switch("allow-learner", "Count a learner as healthy, although it rejects writes."),

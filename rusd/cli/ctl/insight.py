@@ -325,9 +325,10 @@ def fetch_diff(
             except CtlRequestError as error:
                 if not is_history_unavailable(error):
                     raise
-                # The member has no revision for this time. If it is the start of the diff, still
-                # try the Diff RPC, which accepts a time before the first write. For the end there
-                # is no such fallback, so compute the diff from the backup archive.
+                # The member cannot map this time to a revision. If the time is the start of the
+                # diff, still try the Diff RPC, which takes a start before the first write to mean
+                # revision 1. The RPC has no such rule for the end of the diff, so in that case
+                # compute the diff from the backup archive.
                 if point is request.after:
                     yield from diff_from_archive(client, prefix, before, after)
                     return

@@ -265,8 +265,9 @@ def new_member_identity(**flags: str) -> "MemberIdentity":
 
     try:
         config = load([f"--{each.replace('_', '-')}={text}" for each, text in flags.items()], {})
-        # `load` makes the default --initial-cluster follow --name, as it does for a starting
-        # member. etcdutl does not, so take the flag's value literally.
+        # If --initial-cluster has its default value but --name does not, `load` replaces that value
+        # with one that uses --name, as it does for a starting member. etcdutl makes no such
+        # replacement, so parse the flag again and use its value literally.
         config = config._replace(initial_cluster=parse_initial_cluster(flags["initial_cluster"]))
         check_bootstrap(config)
     except ConfigError as error:
