@@ -251,10 +251,11 @@ class Store:
         """
         step = 10 ** max(len(str(ttl)) - 2, 0)
         rounded = ttl + -ttl % step
-        # The lease ID is hashed from the key and the current time window (`period`), which is no
-        # longer than the TTL. A lease thus outlives its window, and an expired ID is not granted
-        # again. Otherwise etcd's leader could repeat its revocation of the expired lease, and so
-        # revoke the new lease with the same ID.
+        # The ID of an expired lease must not be granted again: etcd's leader could repeat its
+        # revocation of the expired lease, and so revoke the new lease with the same ID. The hash
+        # that gives the ID therefore includes the number of the current time window (`period`). A
+        # window is no longer than the TTL, so by the time a lease expires, a new window with other
+        # IDs has begun.
         period = wall_time() // (rounded - step + 1)
         for index, seconds in enumerate((ttl, rounded)):
             digest = sha256(b"%d %d %d %b" % (index, rounded, period, key)).digest()

@@ -411,8 +411,8 @@ class WatchMultiplexer:
         subscription = watcher.subscription
         if subscription.is_paused or subscription not in self._subscriptions:
             # The watch was removed, or is paused because its buffer is full, so these events are
-            # dropped. Forget this stream's watcher too: if its later events were delivered, the
-            # consumer would silently miss the dropped ones.
+            # dropped. Ignore all further events that this replaced stream has for the watch too. If
+            # they were delivered, the consumer would silently miss the dropped ones.
             del reader.watchers[response.watch_id]
             return []
         self._on_events(subscription, response, size)
@@ -439,9 +439,10 @@ class WatchMultiplexer:
         if not subscription.request.start_revision:
             subscription.request.start_revision = response.header.revision + 1
             subscription.first_revision = subscription.request.start_revision
-        # Record a revision that the cluster has reached, to detect later whether a restore has
-        # taken the cluster back before it. Skip a header revision that may only be `etcd
-        # grpc-proxy` echoing the requested start revision, which the cluster need not have reached.
+        # Remember a revision that the cluster has reached. If the cluster later reports a lower
+        # one, it may have been restored from a backup. Skip this if the response comes through
+        # `etcd grpc-proxy` and its revision equals the watch's start revision: the proxy may only
+        # be echoing the requested revision, which the cluster need not have reached.
         start = subscription.request.start_revision
         revision = response.header.revision
         if not subscription.is_established and not (self._is_proxied and revision == start):

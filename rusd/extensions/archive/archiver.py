@@ -202,8 +202,9 @@ class Archiver:
         raw = self._replica.raw
         applied = self._context.keyspace.consistent_index.log_index
         if self._tasks and raw.commit == applied:
-            # The leader has applied everything that is committed, and a quorum has just confirmed
-            # it, so this member is up to date as of now.
+            # This member has just applied the first entry of its term, so a quorum has just
+            # confirmed it as the leader. It has also applied every other committed entry. Record
+            # that it lacks no change that was committed before now.
             self._context.commit_times.confirm_up_to_date(self._now())
 
     async def _restart_on_error(self, job: Callable[[], Awaitable[None]]) -> None:
@@ -402,17 +403,20 @@ class Archiver:
         if self._client is None or self._client.url != settings.url:
             if self._client is not None:
                 self._client.close()
-            # Create a `file://` directory only if this member's own flag names it, and the
-            # cluster's current timeline is not stored there. If it is, a missing directory means
-            # that its volume is not mounted.
+            # A `file://` URL names a directory. Create that directory only if this member's own
+            # flag names it, and the cluster's current timeline (its archived history) is not stored
+            # there. If the timeline is stored there, the directory has existed before, so its
+            # absence means that its volume is not mounted.
             may_create = self._requested_settings.url == settings.url != self._timeline.url
             self._client = StoreClient(self._context, settings.url, may_create)
         return self._client, keyring
 
     async def _lead(self, settings: pb.Settings) -> None:
         if differing_flags(settings, self._requested_settings):
-            # Let this member propose its own flags first. A member that was started from a copy of
-            # another cluster's disk must not write to that cluster's archive.
+            # This member's `--archive-*` flags differ from the cluster's archive settings. Before
+            # writing, wait until it has tried to update the settings. If it was started from a copy
+            # of another cluster's disk, it has inherited that cluster's settings, and must not
+            # write to that cluster's archive.
             await self._settings_proposal_attempted.wait()
         if self._local_failure and not self._replica.is_only_voter:
             # This member is the leader, but has recently been unable to use the archive, perhaps

@@ -307,9 +307,11 @@ class Catalog:
         parent = self.parent_of(timeline)
         if parent is None or timeline.header is None or parent.listing.unreadable_reason:
             return None
-        # `last` is the parent timeline's last segment at the time when `timeline` replaced it.
-        # Later objects of the parent are ignored only if they were read and found invalid. Their
-        # names alone prove nothing, because anyone could have created them.
+        # `last` is the sequence number of the parent's last segment at the time when `timeline`
+        # replaced the parent. An object with a higher number in its name does not prove that the
+        # parent has grown since, because anyone could have created it. Such objects are ignored
+        # only if they were read and found invalid. Only the newest few objects are read to find
+        # `parent.header`, the newest valid header, hence the limit on `later`.
         last = timeline.header.parent.superseded_at
         later = sum(each.last > last for each in parent.listing.objects)
         is_whole = bool(last) and (

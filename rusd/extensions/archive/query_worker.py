@@ -338,9 +338,10 @@ class QueryServer:
             if not cached.reaches(target):
                 return False
             if request.after_key:
-                # `after_key` marks a request for a later page. Only the first page needs the
-                # revision of the next change, which may have been archived since the cache was
-                # loaded, so the cache is good enough here.
+                # `after_key` marks a request for a page after the first. The cache reaches the
+                # target, so it has the right keys. It may only lack the revision of the next change
+                # after the target, if that change was archived after the cache was loaded. Only the
+                # first page needs that revision.
                 return True
             history, revision = cached.locate(target, current_revision)
             _, later = history.adjacent_revisions(revision)

@@ -258,9 +258,9 @@ class BackupChain:
                     header = segment.header
                     reached = segment.header.sequence
                     # A large batch of changes is split into partial segments, which `pending`
-                    # collects until the final one. A new writer starts with an empty segment.
-                    # Anything pending then is a batch that the previous writer never completed:
-                    # drop it.
+                    # collects until the batch's final segment. A member that takes over writing the
+                    # archive starts with an empty segment. If `pending` has segments at that point,
+                    # the previous writer never completed their batch, so drop them.
                     if not header.is_partial and header.end == header.start:
                         pending = []
                     if segment.payload:
@@ -273,9 +273,11 @@ class BackupChain:
                     if reached >= manifest.sequence:
                         self.last_header = header
                         if target.is_reached(header):
-                            # A timestamp far past the target time may come from a wrong clock.
-                            # If it is N ms past the target, read on until 2N ms past it, so that
-                            # `_has_clock_jumped_back` sees a correction of the clock in that time.
+                            # This segment reaches the target. If the target is a time, the segment
+                            # may only seem to, because the writer's clock had jumped ahead. So if
+                            # the first such segment is N ms past the target time, read on until 2N
+                            # ms past it. If the clock was set back within these further segments,
+                            # `_has_clock_jumped_back` can then detect that.
                             horizon = horizon or 2 * header.time - (target.time_ms or header.time)
                             if header.time >= horizon:
                                 break
@@ -418,8 +420,11 @@ class BackupChain:
         manifest = self.base.manifest
         point = recovery_point_at_end(manifest)
         after = None
-        # `current_until` is a time before which no change after `point` was committed. `after` will
-        # hold the first such change.
+        # The loop advances `point` to the last change whose timestamp is at or before `time_ms`,
+        # and sets `after` to the next timestamped change. `current_until` is the time until which
+        # `point` is known to have remained the cluster's latest state. If that is too long before
+        # `time_ms`, another change may have been committed in between, so UncertainTimeError is
+        # raised below.
         current_until = manifest.complete_until
         for group in self._groups:
             if group.header.sequence <= manifest.sequence:
@@ -507,10 +512,11 @@ def prepare_recovery(
     lossy: PreparedRecovery | None = None
     for owner, base in _usable_bases(catalog, timeline, target, problems):
         needs_lossy = accepts_data_loss and lossy is None
-        # `fallbacks` has the earlier attempts that ended before the target, at a gap or at the end
-        # of a parent timeline. Skip a base backup from before that point, because its replay would
-        # end there too, unless a result with data loss is acceptable and none has been prepared
-        # yet.
+        # `fallbacks` has the earlier attempts whose segments ended before the target, at a gap or
+        # at the end of a parent timeline. Skip a base backup from before the point where the last
+        # such attempt ended, because its replay would end there too. The exception is
+        # `needs_lossy`: the caller accepts a restore that stops early and loses data, and no such
+        # restore has been prepared yet.
         if fallbacks and not needs_lossy and not _is_after_gap(fallbacks[-1], base):
             continue
         chain = BackupChain(catalog, owner, base, scratch)

@@ -115,9 +115,10 @@ async def take_over_archive(
     """
     timeline = current_timeline(context)
     end = await client.run(partial(read_timeline_end, keyring, timeline))
-    # A deposed leader may merely be behind the segments that it has just read, and would mistake
-    # them for another history. After a linearizable read, this member has applied every entry that
-    # any member of its cluster can have archived before that read.
+    # This member may have been deposed without knowing it, and a newer leader may have archived
+    # entries that this member has not applied yet. The comparison below would then wrongly conclude
+    # that the archive holds another history. So do a linearizable read first. After it, this member
+    # has applied every entry that any member of its cluster can have archived before that read.
     await context.reads.confirm()
     if timeline != current_timeline(context) or not context.replica.is_ready_leader:
         raise ArchiveError("the leader has changed")

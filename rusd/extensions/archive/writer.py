@@ -253,10 +253,11 @@ class SegmentWriter:
                     await self._append(self._partial_header(header), payload.take(), -inf)
                 payload.add(block)
             if writer is not None:
-                # Archive again the row that names the latest user who wrote keys, or that user's
-                # later revisions could have no known author: base backups lack these rows, and a
-                # new one is written only when the user changes. The row counts as the segment's
-                # last change, so that a restore to an earlier point omits it.
+                # A row in the state table records which user wrote the revisions from a given one
+                # on. A new row is written only when the user changes, and base backups lack these
+                # rows. So archive the newest row again, or that user's later revisions could have
+                # no known author. The row counts as the segment's last change, so that a restore to
+                # an earlier point omits it.
                 row = pb.Row(
                     name=writer[0], value=writer[1], index=end.index, next_revision=end.revision + 1
                 )
@@ -279,9 +280,10 @@ class SegmentWriter:
             raise
         assert self._last_upload is not None
         self._last_upload.up_to_date_at = up_to_date_at
-        # Safety: the returned time dates a base backup, so it must not be too early, or a restore
-        # to a time could include later changes. It is therefore after the previous segment's time
-        # (`floor`), and an upper bound by the member's and the object store's clocks.
+        # Safety: the returned time becomes a base backup's timestamp. If it were too early, a
+        # restore to a given time could use a backup that has changes from after that time. So
+        # return an upper bound on `now` by both the member's and the object store's clock, and
+        # always a time after the previous segment's (`floor`).
         return SegmentCut(self._last_upload, max(offsets.upper_ms(now), floor + 1), digest)
 
     def _position(self) -> pb.Position:

@@ -104,9 +104,9 @@ class Auditor:
                 continue
             if client is None or connection is not client.connection or head is not last_head:
                 last_head = head
-                # A write's outcome may be logged after its call has ended. So that the request
-                # headers need not stay in memory until then, identify the caller now, and give the
-                # wrapper no headers.
+                # If all calls of this RPC are audited, as writes are, a call's outcome may be
+                # logged after the call has ended. Identify the caller now and give `AuditedClient`
+                # no request headers, so that they need not stay in memory until then.
                 client = AuditedClient(self, path, connection, _NO_HEADERS if audits_all else head)
                 if audits_all:
                     client.caller = self._identify(path, connection, head)
@@ -207,8 +207,9 @@ class AuditedClient:
 
     __slots__ = ("__weakref__", "_auditor", "caller", "connection", "head", "path", "pending")
 
-    # These attributes of a client give its authenticated user. They are None here, because calls
-    # are wrapped before they are authenticated.
+    # The `UnaryClient` interface requires these two attributes, which give the caller's
+    # authenticated user. They are None here, because a call is wrapped in this class before it is
+    # authenticated.
     identity = identify = None
 
     def __init__(

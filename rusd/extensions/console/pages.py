@@ -77,8 +77,10 @@ class ConsoleHandler:
             ("Vary", "Accept-Encoding"),
             *_SECURITY_HEADERS,
         ]
-        # A page that another member's console opens with `?arrival` receives the login through
-        # `window.opener`. The opener policy would cut that link, so it is omitted there.
+        # When the user moves here from another member's console, that console opens this page with
+        # `?arrival`, and hands over the user's login through `window.opener`. The
+        # Cross-Origin-Opener-Policy header would cut the link between the two windows, so omit it
+        # for such a request.
         if request.query != "arrival":
             headers.append(_OPENER_POLICY)
         if file.etag in request.headers.get("if-none-match", ""):

@@ -397,10 +397,12 @@ class StandbyCommands:
             except (StatusError, KeyspaceError) as error:
                 if isinstance(error, StatusError) and error.details != errors.COMPACTED:
                     raise
-                # The revision is compacted, so the keys cannot be compared. Copying a new snapshot
-                # would check only the history that is left, which is too little to trust another
-                # cluster. So require the same source as before, and a standby that has not stopped
-                # following it.
+                # The revision to compare is compacted, so the keys cannot show that the new
+                # endpoints have this standby's history. Copying a new snapshot from them would
+                # check only the history that compaction has left, which is too little to trust a
+                # different cluster. So accept the endpoints only if they belong to the same source
+                # cluster as before (`check_history`), and this standby has not stopped following
+                # that cluster.
                 if state.phase == pb.STOPPED:
                     raise StandbyError(
                         f"revision {revision} is compacted, so the histories cannot be compared;"

@@ -173,9 +173,9 @@ class WriteRouter:
                     if (outcome := await self._forward(request, must_check_auth)) is not None:
                         return outcome
                 except (*EXPECTED_ERRORS, *_UNCONFIRMED_ERRORS):
-                    # Forwarding may have failed because the source has enabled auth, so the next
-                    # attempt first reads the source's auth status, unless auth is already enabled
-                    # here.
+                    # Forwarding may have failed because the source has just enabled auth, and this
+                    # standby does not know it yet. So if auth is still disabled here, the next
+                    # attempt first reads the source's auth status.
                     must_check_auth = True
                     pause_s = next(backoff)
             if now() - waiting_since > HOLD_TIMEOUT_S and version == role.state.version:
