@@ -116,9 +116,10 @@ class SpaceQuotaMonitor:
         has_grown = memory_bytes > self._last_memory_bytes
         self._last_memory_bytes = memory_bytes
         if NOSPACE in self._alarms:
-            # These two values make the first size check after the alarm is cleared wait for a put.
-            # Other writes must not trigger it: a compaction also writes to the backend, but it
-            # frees space, and must not raise the alarm again.
+            # Once the alarm is cleared, the next size check must wait for a put. Setting
+            # `_next_check_bytes` to 0 means "after the put count changes". Other writes must not
+            # trigger the check: a compaction also writes to the backend, but it frees space, and
+            # must not raise the alarm again.
             self._next_check_bytes = 0
             self._last_put_count = self._counters.puts
         elif has_grown and memory_bytes > self.max_memory_bytes:

@@ -137,9 +137,9 @@ class SummaryChecker:
         self._record_mismatches(summaries, others)
         learners = {local_id} - voters
         copies = {each for each, found in by_voter.items() if found.is_copy}
-        # Safety: do not count a peer that has installed another member's snapshot, until all voters
-        # have once agreed with its data. A corrupt member and its copy would otherwise outvote the
-        # intact member.
+        # Safety: a peer that has installed another member's snapshot holds only a copy of that
+        # member's data. Ignore its summary until a comparison has found that all voters agree with
+        # it. A corrupt member and its copy would otherwise outvote the intact member.
         witnesses = {each: found for each, found in summaries.items() if each not in copies}
         # Safety: stop this member only if a quorum of voters agrees on a summary of the data that
         # differs from its own. In any other mismatch, this member may have the good copy.

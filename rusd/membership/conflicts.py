@@ -337,11 +337,13 @@ def _must_yield_to(view: ClusterView, rival: ProbeResult) -> bool:
     theirs = len(_voters(other))
     is_same_cluster = other.cluster_id == own.cluster_id
     if not _lists_local_member(view, rival):
-        # The rival (a peer with a divergent log) does not list this member, as after
-        # `--force-new-cluster` on one of this cluster's members. Stop only once its cluster has at
-        # least as many voters as this one. A member that has already stopped stays so while the
-        # rival runs without a leader (unless it has stopped too), or each of the rival's elections
-        # would let it resume.
+        # The rival (a peer with a divergent log) does not have this member in its member list, as
+        # after `--force-new-cluster` on one of this cluster's members. That alone must not stop
+        # this cluster, so yield only once the rival's cluster has at least two voters, and at least
+        # as many as this one. The rival must also have a leader, with one exception: if this member
+        # has already stopped, it is enough that the rival is running and has not stopped too.
+        # Otherwise this member could resume whenever the rival's cluster is briefly leaderless
+        # during an election.
         return (
             is_same_cluster
             and (other.has_leader or (own.is_stopped and rival.is_running and not other.is_stopped))

@@ -206,9 +206,10 @@ def _decide_with_intact_data(
     summary = local.summary
     running = [reply for reply in replies if reply.is_running]
     # Decide for each running peer whether it may belong to another cluster. If this member ever had
-    # peers, an equal cluster ID rules that out: the member needs their votes to serve, and the peer
-    # handshake compares the Raft logs. A member that was always alone would serve at once, so it
-    # trusts only a compatible Raft log, which is checked below.
+    # peers, an equal cluster ID is enough to trust the peer: even if that is wrong, this member
+    # needs its peers' votes to serve, and the peer handshake compares the Raft logs. A member that
+    # was always alone would serve at once, without that check. So it trusts a peer only if their
+    # Raft logs are compatible, which is checked below.
     is_other = [
         reply.state.cluster_id != summary.cluster_id or not summary.ever_had_peers
         for reply in running
@@ -432,8 +433,9 @@ def _decide_without_data(
         has_same_id = reply.state.cluster_id == bootstrap_identity(config).cluster_id
         # Safety: if a running cluster lists this process's peer URLs, the process may be a member
         # of it that has lost its disk. Wait, because bootstrapping would create a second cluster.
-        # That cluster is ignored only if it has another ID, and `--initial-cluster` names other
-        # members but not this peer.
+        # But addresses get reused, so do not wait if the flags clearly describe a different
+        # cluster: they produce another cluster ID, and `--initial-cluster` names other members,
+        # none of which is the peer that sent `reply`.
         may_be_own = has_same_id or not initial or reply.urls in initial
         if reply.is_running and _has_listed(reply) and may_be_own:
             return Wait(
@@ -479,9 +481,10 @@ def _is_own_named_peer(config: Config, reply: ProbeResult) -> bool:
         # flags produce. A restore may have changed the ID, so join unless the listed member has
         # another name than this process.
         return not _lists_another_name(config, reply)
-    # The peer does not list this process, and has another cluster ID. With
-    # --initial-cluster-bootstrap=quorum, such an unrelated cluster is ignored, as in etcd. With
-    # "all", it counts as this process's cluster, which prevents a second bootstrap.
+    # The flags ask for a new cluster, but this peer already runs in a cluster that has another ID
+    # and does not list this process. With --initial-cluster-bootstrap=quorum, ignore that cluster,
+    # as etcd does. With "all", treat it as the cluster to join, so that this process does not
+    # bootstrap a second cluster beside the one in which a peer from its flags is running.
     return config.initial_cluster_bootstrap == "all"
 
 
@@ -607,9 +610,11 @@ def _decide_with_running_peers(
         and (action := _decide_late_initial_member(config, replies, running)) is not None
     ):
         return action
-    # With two voters, the running one is no quorum, and so cannot confirm that this member has
-    # never run. Joining without that confirmation loses nothing: a quorum of two is both voters, so
-    # the running one has every committed entry. So has a sole voter, if this member is its learner.
+    # This member is listed as never started, in a cluster of two members (not counting read
+    # replicas). If it is one of two voters, the running one is no quorum, and so cannot confirm
+    # that this member has never run. Joining without that confirmation loses nothing: a commit
+    # needs both voters, so the running one has every committed entry. If this member is the learner
+    # of a sole voter, that voter likewise has every committed entry.
     if is_awaited and sum(not each.isReadReplica for each in best.state.members) == 2:
         return _join_as_listed_member(best)
     if config.auto_rejoin:
@@ -681,8 +686,10 @@ def _join_to_complete_quorum(
         if (urls := sorted_peer_urls(voter.peerURLs)) in by_urls
     ]
     # Safety: a witness is a voter that confirms that this member has never run. An initial member
-    # (its entry in the member list has a name) needs all other voters as witnesses. One created by
-    # `member add` has no name yet, and needs only enough to form a quorum with them.
+    # (its entry in the member list has a name) needs all other voters as witnesses, because an
+    # absent voter may be the only one that saw it run. A member from `member add` has no name yet,
+    # and needs only enough witnesses to form a quorum with them. That risk is accepted because
+    # `member add` could otherwise stop a cluster whose quorum needs the new voter.
     needed = len(others) if slot.name else (len(others) + 1) // 2
     # Safety: unless enough voters confirm that this member never ran, it may have voted before it
     # lost its disk, and could vote twice in one term.

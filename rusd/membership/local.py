@@ -183,9 +183,10 @@ def inspect_data_dir(config: Config, restart: RestartRequest, now: float) -> Loc
         disk, summary, error = _classify_data_dir(config)
     if disk is not DataDirState.CORRUPT:
         return LocalState(disk, summary or DataSummary())
-    # Corrupt data is moved to a quarantine directory, but not if there is a recent one or too many,
-    # so that a failing disk gets noticed. That limit does not apply without a database: only the
-    # WAL is then left to move, as after a crash in the middle of a quarantine.
+    # Corrupt data is normally moved aside into a quarantine directory. A recent quarantine
+    # directory, or too many of them, blocks that move, so that a failing disk gets noticed. Nothing
+    # blocks the move if the database directory is gone: only the WAL is then left to move, as after
+    # a crash in the middle of a quarantine.
     blocking = (
         quarantine.blocking_quarantine_dir(data_dir, now)
         if has_database_directory(data_dir / "member")

@@ -255,8 +255,10 @@ class HistoryMonitor:
                 # Only a host name that provably does not exist counts as a mismatch. If DNS has
                 # merely failed, assume that the registered URLs are right.
                 return advertised if all(each.is_conclusive for each in results) else registered
-            # Run `same_urls` on a thread, because it may block on DNS: it reuses only the slow
-            # lookups of `look_up_hosts` above, and repeats the others.
+            # Run `same_urls` on a thread, because it resolves the hosts again and may block on DNS.
+            # The results of `look_up_hosts` above do not always prevent that: a result is cached
+            # only for a few times as long as its lookup took, so that of a fast lookup may have
+            # expired.
             try:
                 is_alias = await self._loop.run_in_executor(None, same_urls, registered, advertised)
             except LookupFailedError:

@@ -209,9 +209,10 @@ def find_superseding_peer(
             if (
                 entry.member_id == member_id
                 and entry.HasField("position")
-                # Safety: operators may have run `rusd conflict resolve` on both sides. Obey `entry`
-                # only if it was made with knowledge of every opposing choice, so that an earlier
-                # choice cannot undo a later one.
+                # Safety: `entry` is an operator's decision to discard this member's data. But
+                # operators may have run `rusd conflict resolve` on both sides of the conflict. Obey
+                # `entry` only if it was made with knowledge of every opposing decision, so that an
+                # earlier decision cannot undo a later one.
                 and overrides(entry, own_decisions)
                 and overrides(entry, against_peer)
                 # Safety: `entry` records the log position that this member had when an operator ran

@@ -29,8 +29,9 @@ def check_target_version(members: Sequence[MemberState], feature_level: int, tar
         raise UnsafeVersionError(
             f"there is no rusd {target}: the first release is {RELEASE_BY_LEVEL[1]}"
         )
-    # This program may not know which release introduced the cluster's feature level. The oldest
-    # version that a member runs is then the only known limit for a rollback.
+    # A rollback must not go below the release that introduced the cluster's feature level. If that
+    # level is newer than this program, `RELEASE_BY_LEVEL` lacks it. The oldest version that a
+    # member runs is then the only known limit.
     reported = [member.rusd_version for member in members if member.HasField("status")]
     oldest = RELEASE_BY_LEVEL.get(feature_level) or min(reported, key=_parse_version)
     if series < _major_minor(oldest):

@@ -106,9 +106,10 @@ class Backend:
         On the event loop, call this before each write. Raises `BackendError` if a flush or a
         compaction has failed.
         """
-        # Probe with an empty batch, which fails instead of waiting. That works because RocksDB
-        # delays a write by the size of the previous one. The real batch cannot be the probe,
-        # because rocksdict consumes a batch even if its write fails.
+        # Probe by writing an empty batch with `no_wait_options`, which make a write fail instead of
+        # waiting. Even an empty batch detects a stall, because RocksDB computes a write's delay
+        # from the size of the previous write. The real batch cannot be the probe, because rocksdict
+        # consumes a batch even if its write fails.
         try:
             self.state.write(new_batch(), self.no_wait_options)
         except Exception as error:

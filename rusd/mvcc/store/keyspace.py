@@ -444,8 +444,9 @@ class Keyspace:
             self._store_put(packed_revision, key, encoded_kv, meta, lease, shard)
         if old is not None:
             # In the history row of the replaced version, store only its revision instead of all its
-            # metadata, as a restore does. Readers then use the stored KeyValue, which still names
-            # the key's original lease. The metadata has lease 0 if this cluster lacks that lease.
+            # metadata, as a restore does. The metadata has lease 0 if this cluster lacks the key's
+            # lease (see above). Without the metadata, readers use the stored KeyValue, which still
+            # names the original lease.
             row = history_row(DELETED if is_tombstone else OVERWRITTEN, key, packed_revision)
             self.state.pending.put(row, old[:REVISION_BYTES], self.backend.history_family)
         self.advance_revision(revision)

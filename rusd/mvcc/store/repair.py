@@ -292,9 +292,10 @@ class KeyspaceRepair:
         """
         may_be_compacted = self._has_lost_metadata or _main_revision(position) <= compacted
         if may_be_compacted and self._events_reader.is_unverified(position):
-            # This event may be a stale copy: a compaction may have removed it, together with the
-            # key's later delete, and the record of that removal would be in a corrupt block. So the
-            # key may have been deleted without a trace.
+            # The event at `position` may be one that an MVCC compaction has already deleted, with
+            # RocksDB's record of that deletion lost in a corrupt block. The same compaction may
+            # have removed the event of a later delete of `key`. So the key may have been deleted
+            # without a trace.
             return True
         if not any(gap.last > position for gap in self._events_reader.gaps):
             return False

@@ -122,9 +122,10 @@ class CatchUpQueue(Generic[S, W]):
                     shortest = revision, stream
                     min_length = length
                 candidates += 1
-                # A catch-up's length is at least its number of missed revisions, and all remaining
-                # candidates have missed at least `missed`. So stop once none of them can be
-                # shorter, or enough have been examined.
+                # For a stream with unsynced watchers, `length` is at least `missed`. And `missed`
+                # only grows, because the loop goes from the newest revision to the oldest. So once
+                # `min_length <= missed`, no remaining catch-up can be shorter. Also stop at
+                # `_MAX_CANDIDATES`, to bound the search time.
                 if min_length <= missed or candidates == _MAX_CANDIDATES:
                     return shortest
         assert shortest is not None

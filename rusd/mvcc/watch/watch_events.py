@@ -173,7 +173,8 @@ class EventBatch:
         if chunks is None:
             chunks = yield from self._build_chunks(event_filter, since)
             size = CHANGE_OVERHEAD_BYTES + sum(len(chunk.events) for chunk in chunks)
-            # The cache key keeps the filter's range in memory even after its watcher is gone.
+            # Count the filter's key range too: as part of `cache_key`, it stays in memory even
+            # after its watcher is gone.
             size += len(event_filter.start) + len(event_filter.end or b"")
             if size <= self._cache_budget_bytes:
                 self._chunk_cache[cache_key] = chunks
@@ -322,9 +323,11 @@ class EventHistory:
     def add(self, batch: EventBatch) -> None:
         """Caches the transactions of a newly applied batch."""
         if batch.first_revision != self._next_revision:
-            # The cached revisions must be consecutive, but none are added while there are no
-            # watchers. So drop the older ones. Some may remain although the last watcher's removal
-            # cleared the cache: a batch that was still being loaded then is added later.
+            # The cached revisions must be consecutive, but `batch` does not follow them, as after a
+            # period without watchers, in which nothing is added. So drop the cached events.
+            # Removing the last watcher also clears the cache, but that is not enough: a large
+            # transaction that was still being loaded for a broadcast at that moment is added
+            # afterwards.
             self.clear()
         self._next_revision = batch.last_revision + 1
         # A batch that would fill the whole cache is read from the backend on demand instead. Clear
