@@ -336,9 +336,10 @@ class LeaseRenewer:
         # Safety: require that all committed entries are applied. An unapplied one may revoke the
         # lease, and the client would be told that a revoked lease was renewed.
         is_current = replica.is_ready_leader and replica.applied_index >= raw.commit
-        # Safety: a deposed leader must not renew a lease, because its successor would not know. If
-        # the sender was still in this leader's term after the renewals had reached it, and the two
-        # form a quorum, no successor had been elected by then.
+        # Safety: a deposed leader must not renew a lease, because its successor would not know.
+        # `term` is the term that `member` was in after it had received the clients' renewals. If
+        # that is this leader's term, and `member` and this leader form a quorum, then no successor
+        # had been elected when the renewals arrived.
         return is_current and raw.is_leader_confirmed_by(member, term)
 
     def _confirm_leadership(self) -> Steps[None]:

@@ -249,8 +249,9 @@ class ReadIndexBatcher:
         # could miss an acknowledged write.
         while waiting and waiting[0].index <= index:
             reads = waiting.pop(0).reads
-            # `reads` is empty if `_release_keyless` is in the middle of releasing them all, as
-            # reads that need not wait for writes of keys. There is then no latency to record.
+            # `_release_keyless` releases some reads early, because they need not wait for writes of
+            # keys. While it runs their callbacks, a round that it has emptied is still in
+            # `waiting`. Such a round has no latency to record.
             if reads:
                 self.read_latency.observe(self._loop.time() - reads[0].queued_at)
             self._complete_reads(reads, None)

@@ -164,9 +164,10 @@ class LogTruncator:
                 continue
             point = self._retained_points[self._position_of(index)]
             lag_bytes = self._replica.applied_bytes - point.applied_bytes
-            # A follower is given up on if its lag grows far beyond its smallest lag so far. But it
-            # accepts no entries while it receives and installs a snapshot, which must not count as
-            # falling behind. So track the smallest lag only from its first acknowledgement on.
+            # The leader stops retaining entries for a follower whose lag grows far beyond its
+            # smallest lag so far. But a follower accepts no entries while it receives and installs
+            # a snapshot, which must not count as falling behind. So track the smallest lag only
+            # from the follower's first acknowledgement on.
             awaits_first_entry = is_live and progress.match < index
             least = (
                 lag_bytes if awaits_first_entry else min(lag_bytes, previous.get(member, lag_bytes))

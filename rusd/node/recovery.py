@@ -174,8 +174,10 @@ def _reset_lagging_wal(wal: Wal, keyspace: Keyspace) -> bool:
     if entry is not None and entry.term == logged.term:
         return False
     wal.reset(extent.log_index, extent.term)
-    # The WAL no longer lags behind the backend, so clear the record which says that it does.
-    # Otherwise the next start would mistake newly appended entries for the ones that were lost.
+    # The backend's durable log position records that the member has applied entries that were not
+    # yet fsynced to the WAL. The WAL now starts at the applied index, so clear that record.
+    # Otherwise the next start could conclude again that the WAL lacks an applied entry, and reset
+    # it a second time, which would discard the entries appended since this reset.
     keyspace.set_durable_log_position(None)
     keyspace.write()
     return True
@@ -261,9 +263,10 @@ def _load_raft_state(wal: Wal, applier: Applier, limits: ReplicationLimits) -> I
     # A nonzero `requests` means that the entry after `index` is partly applied. That entry was
     # therefore committed, even if the stored commit index is older.
     following = next(wal.entries(index), None) if requests else None
-    # Safety: if an earlier crash lost the partly applied entry from the WAL, a deposed leader may
-    # have put its first entry (of kind EPOCH) at that index. An EPOCH entry has no requests, so it
-    # cannot be the partly applied one, and must not be marked as committed.
+    # Safety: `following` is not always the partly applied entry. An earlier crash may have lost
+    # that entry from the WAL, and a deposed leader may then have filled its index with the first
+    # entry of that leader's term, which is of kind EPOCH. An EPOCH entry has no requests, so it
+    # cannot be partly applied, and must not be marked as committed.
     is_partly_applied = following is not None and following.kind != EntryKind.EPOCH
     commit = max(state.commit, index + (1 if is_partly_applied else 0))
     return InitialState(

@@ -31,8 +31,9 @@ class WalReader:
             )
         except Exception as error:
             # Catch every error, because the follower would wait forever if the Raft core got no
-            # result. The failure is expected if the entries were released meanwhile, because their
-            # WAL segment may be deleted. Otherwise, fall back to snapshots.
+            # result. A failure is expected if the core has stopped retaining these entries during
+            # the read, because their WAL segment may be deleted. If the entries are still retained,
+            # stop serving followers from the WAL, so that they get a snapshot instead.
             if start >= raw.first_retained_index:
                 self._log.warn("failed to read the WAL; followers get a snapshot", error=error)
                 raw.release(raw.first_index - 1)

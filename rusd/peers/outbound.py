@@ -380,9 +380,10 @@ class PeerLink:
             connected_at is None
             or self._loop.time() - connected_at < peer.context.limits.max_backoff
         ):
-            # Asking for a reverse connection needs an inbound connection from the member. If that
-            # is very recent, wait too: a member that has just started dials before it listens, so a
-            # direct dial may still succeed.
+            # The request for a reverse connection needs an inbound connection from the remote
+            # member, so do not ask if there is none. Do not ask yet either if that connection is
+            # very recent: a member that has just started dials its peers before it listens, so
+            # dialing it directly may soon succeed.
             return
         with suppress(OSError, HandshakeRejectedError):
             self._attach(await peer.request_reverse_connection(self._connection_type))

@@ -321,9 +321,10 @@ class RaftCore:
             if not self._on_newer_term(message):
                 return
         elif self.is_stale(message):
-            # A vote message from an earlier term still has a valid commit index. Its sender may be
-            # a removed member that is terms behind, and the only one that knows that the removal is
-            # committed. Until this member learns that, it may be unable to win an election.
+            # A vote request or reply from an earlier term still has a valid commit index. Its
+            # sender may be a removed member that is terms behind, but is the only one that knows
+            # that its own removal is committed. Until this member learns of that commit, it uses
+            # the old configuration, in which it may be unable to win an election.
             if kind in _VOTE_MESSAGES:
                 self._learn_commit(message)
             self._reject_stale(message)

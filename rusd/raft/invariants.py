@@ -52,9 +52,9 @@ def _index_violation(log: RaftLog) -> str | None:
     if log.durable_commit > log.commit:
         return "the commit index is below the durable one"
     change = log.committed_conf_index
-    # A configuration change may be applied only once a commit index that covers it is fsynced. A
-    # change that was committed in the local log is exempt if a snapshot has since covered it (it is
-    # at or below `compacted`), because accepting a snapshot advances `applying` before any fsync.
+    # A configuration change may be applied only once a commit index that covers it is fsynced.
+    # Accepting a snapshot advances `applying` before any fsync, which would look like a violation
+    # for a change that the snapshot covers. So check only a change above `compacted`.
     if log.durable_commit < change <= log.applying and change > log.compacted:
         return "a configuration change is applied before its commit index is durable"
     return None

@@ -109,10 +109,11 @@ class _Share:
         return child
 
     def charge(self, key: object, cost_s: float) -> "_Share | None":
-        # New children start just before `_virtual_time_s`, and the least charged child goes first.
-        # So advance that time with every charge, or a stream of new connections would starve the
-        # old ones. It advances by less than an equal share, so it does not overtake the busy
-        # children.
+        # The child (a user or connection) with the lowest `charged_s` is served first, and a new
+        # child starts just below `_virtual_time_s`. So advance that time with every charge, or a
+        # stream of new connections would always go first and starve the old ones. Advance it by
+        # less than `cost_s` divided among the waiting children, so that it does not overtake the
+        # `charged_s` of the busy ones.
         self._virtual_time_s += cost_s / (2 * len(self._heap) + 2)
         child = self.children.get(key)
         if child is not None:

@@ -182,9 +182,9 @@ class Consensus:
 
     def _wants_snapshot(self, message: Message) -> bool:
         is_vetoed = any(veto() for veto in self.snapshot_vetoes)
-        # Safety: neither send nor accept a snapshot while a connected voter's data differs from
-        # this member's (or any voter's, if this member was removed), which is what `is_vetoed`
-        # means. The snapshot could overwrite the correct data with the wrong data.
+        # Safety: neither send nor accept a snapshot while `is_vetoed`, because it could overwrite
+        # correct data with wrong data. `is_vetoed` means that a connected voter's data differs from
+        # this member's. If this member was removed, disconnected voters count too.
         return not is_vetoed and self.replica.wants_snapshot(message)
 
     def _create_write_path(

@@ -22,9 +22,9 @@ def check_role(config: Config, role: StandbyState) -> None:
             " standby extension is off. Add standby to --extensions, and start the member again"
         )
     # Safety: a cluster that has data and was never a standby must not become one through
-    # --standby-of, because a standby holds only what it has copied from its source. That includes
-    # every restored backup, which cannot show whether primary and standby swapped roles after the
-    # backup was taken.
+    # --standby-of, because a standby holds only what it has copied from its source. The same goes
+    # for data restored from any backup, because a backup cannot show whether primary and standby
+    # swapped roles after it was taken.
     if config.standby_of and not (role.state.version or role.is_pristine):
         raise BootstrapError(
             "--standby-of: this cluster already has data, its own or from a restore, which was left"

@@ -215,9 +215,11 @@ class Services:
             dispatcher,
             self._config.election_timeout,
         )
-        # Safety: if a root password is configured, reject most calls until auth is enabled (on a
-        # standby, at most until it is ready). A member that needs an operator's help to start opens
-        # its client listeners before that, and would otherwise be open to every client.
+        # Safety: if a root password is configured, reject most calls until auth is enabled. A
+        # member that needs an operator's help to start opens its client listeners before it has
+        # enabled auth, and would otherwise be open to every client. A standby takes its users from
+        # its source and ignores the password, so there this restriction ends at the latest when the
+        # member is ready.
         self._admission.require_auth(required=bool(self._config.root_password))
 
     def _core_rpcs(self, storage: Storage, consensus: Consensus) -> list[Rpc]:

@@ -89,9 +89,10 @@ _RULES: Final = {
     # noticed that too, so no pointless transfer happens.
     TransferReason.STANDBY_SOURCE: _Rule("cannot reach the other cluster", 5.0),
     TransferReason.ARCHIVE_ACCESS: _Rule("cannot write the archive"),
-    # A follower only reads from the backup archive, so it cannot tell when its writes would work
-    # again. A leader that yields for write errors is therefore in a cool-down for an hour, in which
-    # this policy transfers the leadership back to it only for another, urgent reason.
+    # A follower only reads from the backup archive, so a former leader cannot tell when its writes
+    # would work again. After it yields because of write errors, it therefore has a cool-down of an
+    # hour. During the cool-down, this policy gives it the leadership back only for a different,
+    # urgent reason.
     TransferReason.ARCHIVE_ERRORS: _Rule("cannot write the archive", min_cooldown_s=3600.0),
     # The leader waits 6 s before it yields, which is longer than the peer transport needs to
     # replace a stuck connection. A stall that reconnecting cures then causes no transfer.
@@ -383,8 +384,9 @@ class LeadershipPolicy:
         # A leader that serves only reads is better than none.
         if 2 * len(electors) <= len(voters):
             return None
-        # Before a transfer for a stalled link, the voters test their links with large probes. Judge
-        # the leader by those results too: they may reveal that its idle links also fail.
+        # Before a transfer for a stalled link, the voters test their links with large probes. Once
+        # they have, `candidates` holds the results. Judge the leader by those results too, because
+        # a link of the leader that seemed healthy while it was idle may fail under that load.
         own = assess(raw.id, latest if intended is TransferReason.STALLED_LINKS else polled, voters)
         # Find the followers that are receiving a snapshot or old entries from the WAL. A transfer
         # that is not urgent waits for them: a new leader would have to start sending again, and
@@ -401,16 +403,20 @@ class LeadershipPolicy:
                 continue
             fitness = assess(member, latest, voters)
             if intended is TransferReason.SLOW_LINKS:
-                # The candidate's link to this slow leader may fail the load test, which is not the
-                # candidate's fault. So count its stalled links as they were before the test.
+                # Before a transfer for slow links, the voters test their links under load. The
+                # candidate's link to this leader may fail that test because the leader's end is
+                # slow, which is not the candidate's fault. So count the candidate's stalled links
+                # as they were before the test.
                 before = assess(member, {member: report, **polled}, voters)
                 fitness = replace(fitness, stalled_links=before.stalled_links)
             reason = reason_to_prefer(fitness, own)
             must_wait = report.is_in_cooldown or report.is_lagging or receivers or has_catch_up
             is_relapse = report.yielded_for == reason != TransferReason.NO_PROGRESS
-            # Safety: skip a candidate that recently gave up the leadership for this same reason
-            # (except NO_PROGRESS), or expects the same problem as the leader. Otherwise a problem
-            # that every member has would rotate the leadership forever.
+            # Safety: skip a candidate that recently gave up the leadership for this same reason, or
+            # that reports that it would develop the same problem as the leader. Otherwise a problem
+            # that every member has would rotate the leadership forever. A candidate that gave up
+            # for NO_PROGRESS stays eligible, because writes fail for as long as the current leader
+            # cannot replicate.
             is_futile = is_relapse or reason in report.latent_problems
             if reason is not None and not is_futile and (reason.is_urgent or not must_wait):
                 drawbacks = report.yielded_for == reason, report.is_lagging, fitness.rank

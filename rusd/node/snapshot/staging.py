@@ -269,9 +269,10 @@ class StagedSnapshot:
         """
         index = self.snapshot.index
         term = self.snapshot.term
-        # Record the snapshot in the WAL before switching databases. A crash before the reset leaves
-        # the database ahead of the WAL, and only that record tells `Wal.finish_interrupted_reset`
-        # that this is not corruption.
+        # Record the snapshot in the WAL before switching databases. A crash between the switch and
+        # `wal.reset` leaves the database ahead of the WAL. At the next start, only the snapshot
+        # record tells `Wal.finish_interrupted_reset` that the gap comes from an interrupted
+        # installation, and not from corruption.
         wal.record_snapshot(index, term)
         set_current_database(self._directory)
         wal.reset(index, term)
