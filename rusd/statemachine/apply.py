@@ -378,10 +378,11 @@ class Applier:
         requests = context.requests
         responses = self.keyspace.responses
         if keys := self._uncached_keys(context):
-            # Prefetch values only before the entry's first request. Unwritten changes must go to
-            # RocksDB before each wait for the disk. With waits between requests, this member's
-            # cache would decide which requests share a RocksDB write batch, and `_undo_request`,
-            # which applies requests again, could not reproduce that grouping.
+            # Prefetch values only before the entry's first request, never between requests. Before
+            # each wait for the disk, unwritten changes must go to RocksDB, which ends the current
+            # write batch. Whether a wait is needed depends on this member's cache, so waits between
+            # requests would split the entry into unpredictable batches. `_undo_request` applies
+            # requests again after a rollback, and could not reproduce that split.
             for wait in load_values(self.keyspace, keys):
                 if self.keyspace.has_unwritten_changes:
                     self._write_partial_entry(context.log_index, context.applied_count)

@@ -80,8 +80,10 @@ class SpaceReserve:
         growth = max(0, size - old_size)
         if sum(share) + cost > max(
             rules.RESERVE_GUARANTEED_SHARE_BYTES,
-            # Safety: beyond its guaranteed minimum, a group of prefixes (`share`) may hold only as
-            # much as is still free in the pool, so one busy prefix cannot use up the whole reserve.
+            # Safety: keys are grouped by prefix, and `share` has the bytes charged to this key's
+            # group. Beyond its guaranteed minimum, a group may use only as many bytes as are still
+            # free in the pool that all groups draw on. One busy prefix thus cannot use up the whole
+            # reserve.
             rules.RESERVE_POOL_BYTES - self.used_bytes,
         ):
             raise NoSpaceError
@@ -99,8 +101,9 @@ class SpaceReserve:
     def release_compacted(self) -> None:
         """Refunds the history that is compacted now. Call it after each compaction."""
         keyspace = self._keyspace
-        # Safety: the next refund is for the old versions that were replaced up to the revision
-        # `_boundary`. They still take up space until a compaction reaches that revision.
+        # Safety: an overwrite is charged to the reserve because the old version stays on disk until
+        # it is compacted. The next charges to be refunded are for versions that were replaced up to
+        # the revision `_boundary`, so refund nothing until a compaction reaches that revision.
         if not self._shares or keyspace.compacted_revision < self._boundary:
             return
         is_all_compacted = keyspace.compacted_revision == keyspace.revision

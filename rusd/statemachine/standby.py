@@ -208,8 +208,10 @@ class StandbyState:
             fence_generation(self.state),
         )
         # Safety: a fence is the alarm with which a standby stops the primary's writes before taking
-        # over. Reject it if this cluster is not the primary, or if the fence predates this
-        # cluster's latest promotion: its sender may have moved on, and never disarm it.
+        # over. Reject it if this cluster is itself a standby, because the sender would take over
+        # from a copy instead of from the real primary. Also reject a fence from before this
+        # cluster's latest promotion: its sender may follow another cluster by now, and would never
+        # disarm it.
         if self.is_standby or is_outdated:
             raise FenceRejectedError
 
@@ -322,8 +324,9 @@ class StandbyState:
             new.source_quotas.extend([accounts[prefix].quota for prefix in sorted(accounts)])
         if (old.phase, new.phase) in _TRANSITIONS_WITHIN_SESSION:
             new.session = old.session
-            # Keep the current verification state, which may have advanced since the transition was
-            # proposed.
+            # `verification` records the latest successful comparison of this standby's data with
+            # the primary's. Keep the current record, because another comparison may have succeeded
+            # since the transition was proposed.
             if old.HasField("verification"):
                 new.verification.CopyFrom(old.verification)
         if old.phase == pb.PROMOTING and new.phase != pb.PRIMARY:
@@ -444,9 +447,10 @@ class StandbyState:
         """
         for lease, ttl in sorted(leases.ttls.items()):
             own = self._lessor.get(lease) if lease in self._lessor else None
-            # Safety: these TTLs come from the old primary, and apply only to leases granted up to
-            # the log index `unchecked_leases_index`. A later lease merely reuses the ID. Never
-            # shorten a TTL, which a renewal may have promised to a client.
+            # Safety: these TTLs come from the old primary, so they apply only to leases that
+            # existed at this cluster's promotion, at the log index `unchecked_leases_index`. A
+            # lease that was granted later is a different lease with the same ID. Never shorten a
+            # TTL, which a renewal may have promised to a client.
             if own and own.grant_index <= self.state.unchecked_leases_index and own.ttl < ttl:
                 self._set_lease(lease, ttl)
 
@@ -498,9 +502,10 @@ class StandbyState:
         if newest is own and hashes is own:
             return
         is_complete = hashes_revision == newest.revision
-        # This standby's password hashes may be older than its users and roles. A revoked password
-        # could then unlock a permission that was granted later. That takes two auth changes, so it
-        # is impossible if the hashes lag by only one auth revision.
+        # This standby's password hashes may be older than its users and roles. If the primary has
+        # replaced a user's password and then granted the user a permission, the old password would
+        # unlock that permission here. Those are two auth changes, so this cannot happen if the
+        # hashes lag by only one auth revision.
         may_be_revoked = newest.revision > hashes_revision + 1
         users = (
             hashes.users

@@ -147,15 +147,16 @@ class Engine:
         options.set_table_cache_num_shard_bits(1)
         families = {name: _column_family_options(cache, arena_block_bytes) for name in KEY_TABLES}
         # Use universal compaction for the history table, whose new rows are short and spread over
-        # the whole key range. Leveled compaction would merge each MiB of them with 64 MiB, which
-        # cost more CPU time than the rest of a put.
+        # the whole key range. With leveled compaction, each MiB of new rows would be merged with 64
+        # MiB of existing rows. That merging cost more CPU time than all the other work of a put.
         families[HISTORY_TABLE].set_compaction_style(DBCompactionStyle.universal())
         # Range reads scan these tables and step over each RocksDB tombstone. So compact a file soon
         # if any 2000 consecutive rows in it include 1000 tombstones.
         for name in (LATEST_TABLE, HISTORY_TABLE):
             families[name].add_compact_on_deletion_collector_factory(2000, 1000, 0)
-        # Events are looked up only if they exist, so the last level's Bloom filters would just
-        # displace its indexes from the block cache.
+        # Build no Bloom filters for the last level of the events table. A filter there speeds up
+        # only lookups of missing rows, and events are looked up only if they exist. The filters
+        # would just displace that level's index blocks from the block cache.
         families[EVENTS_TABLE].set_optimize_filters_for_hits(True)
         # Overwriting keys in order creates level-0 files that do not overlap. RocksDB compacts each
         # of them separately, and rewrites a whole level-1 file each time. Small level-1 files keep
@@ -240,10 +241,11 @@ class Engine:
         Rows that a running read can still see are dropped after it ends. Blocks; call it on a
         worker thread. Raises OSError if a file could not be written.
         """
-        # RocksDB is set to wait a day before it compacts a last-level file again. Turn that off, or
-        # deleted rows that a running read still pins would take up space for that long. A small
-        # database with a large quota is defragmented routinely, and keeps the delay for when it
-        # grows.
+        # RocksDB is set to wait a day before it compacts a last-level file again. Turn that delay
+        # off, or deleted rows that a running read can still see would take up space for that long.
+        # The exception is a database that is still small, but whose quota is not (`is_small`
+        # describes the quota). Such a database is defragmented after every compaction of the
+        # keyspace, so it would otherwise lose the delay, which saves disk writes once it has grown.
         if self._bottommost_delay_s and (self.is_small or self.disk_size() > SMALL_DATABASE_BYTES):
             # Setting an option makes RocksDB write a file, which may fail on a full disk.
             # Defragment anyway.

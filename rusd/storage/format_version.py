@@ -112,7 +112,9 @@ def reject_overlooked_etcd_data(data_dir: Path, volume: Path) -> None:
             if not has_files or exists(directory / _FORMAT_FILE):
                 continue
         except PermissionError:
-            # Other unreadable directories, such as lost+found, are normal on a volume.
+            # An unreadable directory named `data` probably holds etcd's data, as in Bitnami's
+            # image. Skip any other unreadable directory: those, such as lost+found, are normal on a
+            # volume.
             if directory.name != "data":
                 continue
             raise EtcdDataError(directory, "presumably: this user may not read it") from None

@@ -178,9 +178,11 @@ def reject_interrupted_restore(data_dir: Path) -> None:
     The caller must hold the data directory's lock.
     """
     staging = data_dir / _STAGING_DIR
-    # Safety: a process adopts a pending restore when it starts, so this one was made later, and the
-    # member is now restarting without the process having exited. Threads of its earlier run may
-    # still write into `member`, so only a new process may move the restored data there.
+    # Safety: a pending restore is data that was restored while the member was running.
+    # `adopt_pending_restore` renames it to `member` when a process starts. If one exists here, it
+    # was made after that, and the member is now restarting within the same process. Threads of the
+    # member's earlier run may still write into `member`, so only a new process may move the
+    # restored data there.
     if exists(data_dir / PENDING_RESTORE_DIR):
         raise OSError(
             f"a snapshot was restored into {data_dir} while this process was running: start the "

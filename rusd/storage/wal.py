@@ -821,9 +821,10 @@ def _encode_frame(segment: _Segment, offset: int, records: bytes) -> bytes:
         _MAGIC,
         zlib.crc32(records, segment.records_salt),
         _HEADER_CRC.size + len(records),
-        # Record how many disk sectors of the frame are all zeros. If recovery finds more, the write
-        # was interrupted. Only sectors that start within the records can be all zeros: an earlier
-        # one holds the magic or the first record's kind.
+        # Record how many disk sectors of the frame are all zeros. A sector that was never written
+        # reads as zeros, so if recovery finds more of them, the write was interrupted. It is enough
+        # to count the sectors that start within `records`. A sector that starts earlier is never
+        # all zeros, because it holds `_MAGIC` or the byte with the first record's kind.
         _count_zero_sectors(records, offset + _RECORDS_OFFSET),
     )
     return header + _header_crc(segment, offset, header) + records

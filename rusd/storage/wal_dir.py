@@ -37,7 +37,9 @@ def last_wal_directory(data_dir: Path, wal: str) -> Path:
     if not wal and exists(path_file):
         wal = path_file.read_text(encoding="utf-8").rstrip("\n")
     directory = wal_directory(data_dir, wal)
-    # The files of a separate WAL directory are quarantined in a subdirectory of it.
+    # When a member's data is moved aside to a `quarantine-*` directory, the WAL files in --wal-dir
+    # move to a subdirectory of --wal-dir, which gets the same `quarantine-*` name. So if `data_dir`
+    # is a quarantine directory, return that subdirectory, unless `wal` already names it.
     return (
         directory / data_dir.name
         if wal and is_quarantine and directory.name != data_dir.name
@@ -102,9 +104,9 @@ def pair_wal(
         return paired
     wal_id = found if found and not is_new else random_bytes(WAL_ID_BYTES).hex()
     if wal_id != found:
-        # Safety: if a new database is taking over an unused WAL, that may belong to a restored
-        # database whose disk is not mounted yet. Give the WAL a new ID, so that the restored
-        # database later rejects it instead of replaying the new database's entries.
+        # Safety: a new database may be taking over an existing, unused WAL. That WAL may belong to
+        # a restored database whose disk is not mounted yet. Give the WAL a new ID, so that the
+        # restored database later rejects it instead of replaying the new database's entries.
         change_wal_id(wal_dir, wal_id)
     for path in list_directory(member_dir, f"*{_ID_SUFFIX}"):
         path.unlink()

@@ -26,8 +26,10 @@ def server_context(
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     _set_versions_and_ciphers(context, settings)
     # Disable session tickets. OpenSSL does not re-verify the certificate of a resumed session, so a
-    # ticket could outlive the trust in it. Only TLS 1.2 sessions can then be resumed, and only
-    # until a change to the files replaces this context. `PeerCertVerifier` checks those too.
+    # client with a ticket could still connect after its certificate is no longer trusted. Without
+    # tickets, only TLS 1.2 sessions can be resumed, and only until a change to the certificate, key
+    # or CA files replaces this context. `PeerCertVerifier` checks the certificates of those resumed
+    # sessions too.
     context.options |= ssl.OP_NO_TICKET | ssl.OP_CIPHER_SERVER_PREFERENCE
     context.num_tickets = 0
     if settings.endpoint == "client":

@@ -102,9 +102,10 @@ class RoundRobinScheduler:
                 self._backlog_slices = 0
             else:
                 if self._fair_queue is not None:
-                    # The backlog has lasted long enough for the fair queue to be in use. Mark the
-                    # time slice as used up, so that new work is queued too. If new work ran at
-                    # once, a client could get more time by opening more connections.
+                    # The backlog has lasted so long that time is now divided among users by the
+                    # fair queue. Mark the time slice as used up, so that new work is queued too.
+                    # Work that ran at once would bypass the fair queue, so a client could get more
+                    # time by opening more connections.
                     self.exhaust_slice()
                 self._wake()
 

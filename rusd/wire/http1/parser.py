@@ -101,9 +101,10 @@ class RequestParser:
             raise HttpParseError(400, f"malformed request: {error}") from None
         else:
             return b""
-        # The request asked for an upgrade that the server ignores, so parse it again without that
-        # header. This must happen outside the `except` block, whose exception would replace the
-        # `__context__` through which the callbacks' errors are recognized above.
+        # The request asked for an upgrade that the server ignores, so parse it again without the
+        # Upgrade header. Do this outside the `except` block. The code above finds a callback's
+        # error in `error.__context__`, and inside that block Python would set `__context__` to the
+        # HttpParserUpgrade exception instead.
         return self._parse(self._head_without_upgrade(target) + rest)
 
     def _head_without_upgrade(self, target: bytes) -> bytes:

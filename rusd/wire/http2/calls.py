@@ -346,8 +346,9 @@ class CallTable:
         if self.transport is None or call is None or call.state != DISPATCHED:
             return
         # While the call waits, its request counts towards the memory budget (`retain`). The fast
-        # path of `reply` would never undo that, but a `Stream` does not take that path. So turn the
-        # call's lightweight record into a `Stream` first.
+        # path of `reply` does not release those bytes, so the call must not take it. That path
+        # skips calls that have a full `Stream` object, so turn the call's lightweight `OpenCall`
+        # record into a `Stream` first.
         self._ensure_stream(stream_id, call)
         self.inbound.retain(stream_id, call.request_bytes + _WAITING_CALL_BYTES)
         self.backpressure.deferred_calls[stream_id] = retry
@@ -808,9 +809,10 @@ class CallTable:
             # DISPATCHED stream, there or at its deadline, would replace it by an `OpenCall` that
             # awaits the service's response. The state RESPONDING prevents that replacement.
             stream.state = RESPONDING
-            # Drop the stream's unsent responses now, not later in `close_batch`. When the memory
-            # budget aborts a connection, it checks at once how much of the data that connections
-            # share was freed, to decide whether it must abort another one.
+            # Drop the stream's unsent responses now, not later in `close_batch`. They may hold data
+            # that other connections share, such as a watch event. Right after the memory budget
+            # aborts a connection, it measures how much shared data was freed, to decide whether it
+            # must abort another connection.
             self.outbound.discard(stream)
         self._calls.clear()
         self._calls.update(remaining)

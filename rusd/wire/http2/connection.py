@@ -320,7 +320,9 @@ class Http2Connection:
             if not self._parse_deferred:
                 self._resume_reading()
         # Do not ask the scheduler for another step. If frames remain, `_parse_frames` has already
-        # queued the connection again, or `flush` will once it has fewer abandoned calls.
+        # queued the connection again, unless it has too many abandoned calls (calls whose stream
+        # closed before their service responded). In that case, `flush` queues the connection once
+        # there are fewer.
         return False
 
     def _handle_frame(self, frame_type: int, flags: int, stream_id: int, payload: bytes) -> int:
