@@ -285,8 +285,8 @@ class LeaseRenewer:
         replica = self._replica
         if replica.is_apply_delayed and replica.is_ready_leader and self._role.is_writable:
             # A large entry or a write stall delays applying, and the response may have to wait for
-            # it. Restart the TTLs now, so that the leases do not expire meanwhile. This needs no
-            # leadership check, because expiring a lease later is always safe.
+            # it. Restart the TTLs now, so that the leases do not expire meanwhile. No quorum needs
+            # to confirm the leadership first, because expiring a lease later is always safe.
             for lease in leases:
                 with suppress(NoSuchLeaseError):
                     self._expirer.renew(lease)

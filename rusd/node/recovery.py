@@ -95,8 +95,8 @@ def recover(
     except CorruptDataDirError as error:
         if not force_new_cluster:
             if not wal.last_index:
-                # The WAL was missing, and opening it has just created an empty one. Delete that, so
-                # that the operator can put the original WAL back.
+                # The WAL is empty, usually because it was missing and opening it created a new one.
+                # Delete it, so that the operator can put the original WAL back.
                 for path in list_directory(wal.directory, "*.log"):
                     # The deletion is fsynced. If a power loss brought this segment back next to the
                     # original ones, the directory would mix segments of two WALs.

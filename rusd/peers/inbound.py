@@ -230,7 +230,7 @@ class PeerAcceptor:
         """Logs a connection that closed before its handshake completed."""
         if connection in self._pending_handshakes:
             del self._pending_handshakes[connection]
-            # Log at most once a minute per host, so that repeated failed connections cannot flood
+            # Log about once a minute per host, so that repeated failed connections cannot flood
             # the log.
             if not connection.is_reverse and self._should_log(connection.host, _current_minute()):
                 self.context.log.warn(

@@ -18,7 +18,7 @@ def client_ssl_context(ca_file: str, cert: str, key: str, *, verify: bool = True
     """Returns a client SSL context, for `wrap_socket` only. If `ca_file` is empty, it trusts the
     system's CAs. Raises OSError.
     """
-    # `ssl` is imported lazily, so that commands that use only plaintext connections start faster.
+    # `ssl` is imported lazily, so that importing this module stays fast.
     import ssl
 
     from rusd.tls.host_names import describe_mismatch, is_valid_for

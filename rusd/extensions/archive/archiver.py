@@ -385,7 +385,7 @@ class Archiver:
 
     async def _connect(self, settings: pb.Settings) -> "tuple[StoreClient, Keyring]":
         """Returns an object store client for `settings.url`, and this member's encryption keys.
-        Raises ArchiveError if an optional package is missing or the keys do not fit `settings`.
+        Raises ArchiveError if another rusd version is installed or the keys do not fit `settings`.
         """
         try:
             await self._context.run_in_thread(import_leader_modules)

@@ -44,7 +44,7 @@ class ArchiveExtension(Extension):
         self._keyring = load_keyring(config)
         if self._keyring is not None:
             # Import the archive writer now instead of at first use, because an upgrade may replace
-            # its files on disk. If a package is missing, the archiver reports that later.
+            # its files on disk. If the import fails, the archiver retries it and logs the error.
             with suppress(ImportError):
                 import_leader_modules()
 

@@ -63,7 +63,7 @@ class Backend:
     @classmethod
     def from_db(cls, db: Rdict) -> "Backend":
         """Returns the backend for an open database that has the three column families."""
-        # Typed as Any because rocksdict's stubs wrongly declare these attributes as methods.
+        # Typed as Any because rocksdict's stubs wrongly declare `disable_wal` as a method.
         no_wal_options: Any = WriteOptions()
         no_wal_options.disable_wal = True
         no_wait_options: Any = WriteOptions()

@@ -108,7 +108,7 @@ class InboundFlow:
         reader = stream.reader
         missing = reader.missing_bytes
         if not missing:
-            # Shrink the flow-control window by the messages that the handler has not taken yet, so
+            # Grant no flow-control window for the messages that the handler has not taken yet, so
             # that the client cannot send faster than they are handled. A plain HTTP body is exempt:
             # it is taken only when complete, so a body larger than the window would stall.
             free = DEFAULT_WINDOW_BYTES - (0 if stream.is_plain_http else reader.buffered_bytes)
