@@ -8,6 +8,7 @@ import threading
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from itertools import count, pairwise
 from pathlib import Path
 from subprocess import DEVNULL, PIPE
@@ -24,8 +25,8 @@ from rusd.tls.context import dial_context, server_context
 from rusd.tls.reload import FileReloader
 from rusd.tls.transport import TlsTransport
 from rusd.tls.verify import PeerCertVerifier
-from rusd.wire import round_robin
 from rusd.wire.listener import Listener
+from rusd.wire.round_robin import RoundRobinScheduler
 from tests.support.files import count_readable
 from tests.support.gc_cycles import find_cyclic_garbage
 from tests.support.heap import allocated_bytes
@@ -117,10 +118,9 @@ async def test_acceptor_spreads_handshake_burst_over_loop_iterations(
     certs: CertificateDirectory, logs: CapturedLog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Each reading of the clock takes a quarter of a time slice.
+    now = count(1.0, (STEP_DURATION_S + ITERATION_BUDGET_S) / 4).__next__
     monkeypatch.setattr(
-        round_robin,
-        "monotonic",
-        count(1.0, (STEP_DURATION_S + ITERATION_BUDGET_S) / 4).__next__,
+        "rusd.tls.acceptor.RoundRobinScheduler", partial(RoundRobinScheduler, now=now)
     )
     settings = certs.peer_config()
     hello = ssl.MemoryBIO()
