@@ -445,10 +445,6 @@ class _UnaryResponder:
             steps = to_json_body(self._response_type, result)
             self._gateway.encode(self._exchange, len(result), steps, self._send_ok)
             return
-        # An HTTP/2 connection may build only a few large responses at once, and this call may have
-        # one of those slots. Free it before sending in chunks, or the connection could deadlock:
-        # the client may read this response only after another one that is waiting for the slot.
-        self._release_slot()
         self._reservation.set_client_paced(is_paced=True)
         self._exchange.begin(200, (_JSON_CONTENT_TYPE_HEADER, *_OK_HEADERS))
         self._chunks = JsonChunks(self._response_type, result)
@@ -466,6 +462,7 @@ class _UnaryResponder:
             self.writable()
         else:
             self._release()
+            self._release_slot()
             self._exchange.end()
 
     def _release(self) -> None:
@@ -489,7 +486,15 @@ class _UnaryResponder:
 
     def writable(self) -> None:
         chunks = self._chunks
-        if chunks is not None and not self._exchange.congested:
+        if chunks is None:
+            return
+        if self._exchange.congested:
+            # An HTTP/2 connection may build only a few large responses at once, and this call may
+            # have one of those slots. Free it before waiting for the client, who may read this
+            # response only after another one that needs the slot. If it were freed any earlier,
+            # the connection would build all further responses before its send queue has filled.
+            self._release_slot()
+        else:
             self._chunks = None
             send = partial(self._send_chunk, chunks)
             self._gateway.encode(self._exchange, MAX_SINGLE_STEP_BYTES, chunks.read(), send)
