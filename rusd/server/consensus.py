@@ -239,7 +239,7 @@ class Consensus:
         """
         self.remediation_log = RemediationLog(self._log, self._environment.time)
         self.election_log = ElectionLog(self.replica, self.peers, self._environment.time)
-        self.links = LinkMonitor(self.replica, self.peers, config.election_timeout)
+        self.links = LinkMonitor(self.replica, self.peers, config.election_timeout, timeout_s)
         self.leadership = LeadershipPolicy(
             self.replica,
             self.peers,

@@ -52,7 +52,13 @@ class LinkMonitor:
     the leader's commit progress.
     """
 
-    def __init__(self, replica: Replica, peers: PeerTransport, election_timeout_s: float) -> None:
+    def __init__(
+        self,
+        replica: Replica,
+        peers: PeerTransport,
+        election_timeout_s: float,
+        request_timeout_s: float,
+    ) -> None:
         self._replica = replica
         self._peers = peers
         self._loop = replica.loop
@@ -67,6 +73,8 @@ class LinkMonitor:
         self._term_and_commit = 0, 0
         self._uncommitted_intervals = 0
         self._stalled_term_and_index = 0, 0
+        self._log_ends = deque([(0, 0)], ceil(request_timeout_s / PROBE_INTERVAL_S) + 1)
+        """The term and the log's last index at each tick, reaching back one request timeout."""
         self._is_cut_off = False
         """Whether the link to a leader has stalled, and no link to a leader has proved to work
         since. The fault may be at this end, so a leader change does not clear the flag.
@@ -116,8 +124,18 @@ class LinkMonitor:
         return is_current and self._uncommitted_intervals > self._stall_intervals
 
     @property
+    def _is_commit_too_late(self) -> bool:
+        """Whether an entry has been pending on this leader for a whole request timeout. Writes then
+        time out even if the commit index keeps advancing, as it does over a saturated link.
+        """
+        raw = self._replica.raw
+        term, last_index = self._log_ends[0]
+        return self._replica.is_leader and term == raw.term and last_index > raw.commit
+
+    @property
     def stalled_index(self) -> int:
-        """On a leader, the last entry that a commit stall has held up, until it commits; else 0.
+        """On a leader, the last entry that was pending while commits were stalled or too late for
+        their requests, until that entry commits; else 0.
 
         A disk or link that recovers only briefly commits the oldest entries, whose requests have
         already timed out, so the first commit does not show that writes work again.
@@ -155,7 +173,8 @@ class LinkMonitor:
             self._term_and_commit = (raw.term, raw.commit)
             self._uncommitted_intervals = 0
         self._uncommitted_intervals += self._replica.is_leader and raw.last_index > raw.commit
-        if self.is_commit_stalled:
+        self._log_ends.append((raw.term if self._replica.is_leader else 0, raw.last_index))
+        if self.is_commit_stalled or self._is_commit_too_late:
             self._stalled_term_and_index = raw.term, raw.last_index
         voters = raw.conf_state.voters
         wanted = [x for x in voters if x != raw.id and (raw.id in voters or x == raw.leader)]

@@ -51,7 +51,7 @@ class Links:
         self.probes: dict[int, list[tuple[float, int]]] = {2: [], 3: []}
         """The time and size of each probe."""
         parts: Any = self.replica, self.peers
-        self.monitor = LinkMonitor(parts[0], parts[1], election_timeout_s)
+        self.monitor = LinkMonitor(parts[0], parts[1], election_timeout_s, 7.0)
 
     async def _respond(self, member: int, _method: int, body: bytes) -> bytes:
         self.probes[member].append((now(), len(body)))
@@ -190,6 +190,23 @@ async def test_leader_reports_a_stall_until_its_backlog_commits(change: dict[str
     assert await state() == ("", b"")
     await links.tick(3)
     assert await state() == ("", b"")
+
+
+@pytest.mark.parametrize(("lag_s", "obstacle"), [(7, ""), (8, "the leader cannot commit entries")])
+@in_virtual_time
+async def test_leader_reports_commits_that_advance_but_come_after_the_request_timeout(
+    lag_s: int, obstacle: str
+) -> None:
+    links = Links(leader=1)
+    raw = links.replica.raw
+    raw.last_index += lag_s
+    for _ in range(20):
+        raw.last_index += 1
+        raw.commit += 1
+        await links.tick()
+    assert (links.monitor.write_obstacle, links.monitor.is_commit_stalled) == (obstacle, False)
+    raw.commit = raw.last_index
+    assert links.monitor.write_obstacle == ""
 
 
 @in_virtual_time

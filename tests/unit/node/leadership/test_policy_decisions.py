@@ -55,7 +55,7 @@ class Voter:
         membership: Any = SimpleNamespace(members={x: Member(ID=x) for x in self.reports})
         log = self.log = Mock(Logger)
         self.remediations = RemediationLog(log, now)
-        links = LinkMonitor(replica, peers, 1.0)
+        links = LinkMonitor(replica, peers, 1.0, 7.0)
         transfer = LeaderTransfer(replica, membership, 60.0)
         self.policy = LeadershipPolicy(
             replica, peers, links, transfer, priority, self.remediations, log
