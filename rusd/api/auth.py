@@ -192,6 +192,9 @@ class AuthService:
         async def run(caller: Responder, tag: int, request: _Request) -> None:
             reservation = Reservation(self._pipeline.memory, flow_of(caller))
             reservation.resize(_HASHING_CALL_BYTES)
+            # Count the memory as the connection's. Otherwise the budget could not tell whom to
+            # disconnect, and a flood of logins would block large calls until all were hashed.
+            reservation.set_client_paced(is_paced=True)
             try:
                 await work(caller, tag, request)
             except errors.CLIENT_ERRORS as error:

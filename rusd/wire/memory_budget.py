@@ -211,8 +211,9 @@ class Reservation:
         return self.try_resize(max(0, size - self._budget.reserved_request_bytes))
 
     def set_client_paced(self, *, is_paced: bool) -> None:
-        """Sets whether this reservation is held until its client has sent or read more data. If so,
-        the slow-client check counts the reserved bytes as held by that client's connection.
+        """Sets whether this reservation is held for as long as its client likes, for example until
+        the client reads more data. If so, the slow-client check counts the reserved bytes as held
+        by that client's connection.
         """
         if is_paced:
             self._budget.client_paced.add(self)

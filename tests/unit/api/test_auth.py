@@ -380,7 +380,7 @@ async def test_login_reports_shutdown_as_retryable_and_a_bug_as_internal(tmp_pat
         assert await login == stopped
 
 
-async def test_waiting_login_is_counted_and_keeps_only_what_bcrypt_reads(
+async def test_waiting_login_counts_for_its_client_and_keeps_only_what_bcrypt_reads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with auth_service(tmp_path) as service:
@@ -389,7 +389,8 @@ async def test_waiting_login_is_counted_and_keeps_only_what_bcrypt_reads(
         seen: list[tuple[int, bool]] = []
 
         async def verify(password: str, *_: object, **__: bool) -> bool:
-            seen.append((len(password), memory.reserved_bytes > 0))
+            held_by_client = sum(each.size_bytes for each in memory.client_paced)
+            seen.append((len(password), held_by_client == memory.reserved_bytes > 0))
             return False
 
         monkeypatch.setattr(service.passwords, "verify", verify)
