@@ -804,6 +804,7 @@ class CallTable:
             if call.state == DISPATCHED and not isinstance(call, Stream):
                 self.stats.record_finished(call.route.head.path, Code.CANCELLED)
         remaining = {stream.id: stream for stream in streams.full_streams()}
+        cancelled = encode_trailers(Status(Code.CANCELLED))
         for stream in remaining.values():
             # `close_batch` closes these streams later, and handles only `Stream` objects. Closing a
             # DISPATCHED stream, there or at its deadline, would replace it by an `OpenCall` that
@@ -814,6 +815,10 @@ class CallTable:
             # aborts a connection, it measures how much shared data was freed, to decide whether it
             # must abort another connection.
             self.outbound.discard(stream)
+            # Safety: the client may have received the first part of a message that was just
+            # dropped. Mark the call as finished, so that its service can send nothing more. The
+            # client would take the next message for the rest of the truncated one.
+            stream.final_status = cancelled
         self._calls.clear()
         self._calls.update(remaining)
         streams.abandoned_call_count = 0

@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from rusd.wire.http2.calls import CallTable
 from rusd.wire.http2.frames import DEFAULT_WINDOW_BYTES
 from rusd.wire.http2.windows import SendQueue
 from rusd.wire.limits import KIB, MIB
@@ -73,6 +74,22 @@ async def test_frozen_watchers_that_share_an_event_are_closed_only_for_waiting_w
         memory.check_slow_clients()
         await run_pending()
     assert [each.transport.closed for each in clients] == [is_memory_needed] * len(clients)
+
+
+@in_virtual_time
+async def test_nothing_follows_a_message_that_closing_has_truncated() -> None:
+    client = InMemoryConnection(window=DEFAULT_WINDOW_BYTES)
+    ids = range(1, 4 * CallTable.MAX_CLOSED_PER_STEP, 2)
+    await client.feed(MAX_WINDOW_UPDATE + b"".join(client.headers(each, "Silent") for each in ids))
+    stream = client.service.streams[-1]
+    stream.send(bytes(MIB))
+    await run_pending()
+    client.connection.close()
+    assert not stream.closed, "the streams are closed in batches"
+    stream.send(b"next")
+    stream.finish()
+    outbound = client.connection.calls.outbound
+    assert (outbound.queued_bytes, client.connection.shared_bytes) == (0, 0)
 
 
 @pytest.mark.parametrize("seed", range(5))
