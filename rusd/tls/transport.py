@@ -93,12 +93,20 @@ class TlsTransport:
             return
         self._state = _TlsState.OPEN
         self._protocol = protocol
+        self._tcp_transport.set_protocol(cast(asyncio.Protocol, self))
         if self.common_name_is_user:
             self._common_name = self._decode_common_name()
         protocol.connection_made(cast(asyncio.Transport, self))
         if not self.is_closing():
             self._tcp_transport.resume_reading()
             self._decrypt_and_deliver()
+
+    def read_handshake_with(self, reader: asyncio.BaseProtocol) -> None:
+        """Makes `reader` the TCP transport's protocol until `open`. It must pass everything on."""
+        # uvloop notices that a protocol is a BufferedProtocol only when it starts reading.
+        self._tcp_transport.pause_reading()
+        self._tcp_transport.set_protocol(reader)
+        self._tcp_transport.resume_reading()
 
     # --- `asyncio.Protocol`, called by the underlying TCP transport --------------------------
 
@@ -124,10 +132,12 @@ class TlsTransport:
                 self._on_handshake_data(self)
 
     def run_step(self) -> bool:
-        """Processes the handshake data that has arrived. Returns False, because the next step
-        needs more data from the network. Implements `Schedulable`.
+        """Processes the handshake data that has arrived, and resumes reading. Returns False,
+        because the next step needs more data from the network. Implements `Schedulable`.
         """
-        self._continue_handshake()
+        if self._state is _TlsState.HANDSHAKE and not self._tcp_transport.is_closing():
+            self._tcp_transport.resume_reading()
+            self._continue_handshake()
         return False
 
     def eof_received(self) -> bool:

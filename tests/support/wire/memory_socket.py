@@ -44,11 +44,20 @@ class MemorySocket(FakeTransport):
         """Passes `data` to the protocol once that reads. Drops it if that takes a timer."""
         for _ in range(50):
             if data and self.reading and not self.closed:
-                self.protocol.data_received(data)
-                data = b""
+                data = self._read(data)
             await run_pending()
             if self.closed or (self.reading and not data):
                 return
+
+    def _read(self, data: bytes) -> bytes:
+        """Passes as much of `data` as the protocol takes at once, and returns the rest."""
+        if not isinstance(self.protocol, asyncio.BufferedProtocol):
+            self.protocol.data_received(data)
+            return b""
+        buffer = memoryview(self.protocol.get_buffer(len(data)))[: len(data)]
+        buffer[:] = data[: len(buffer)]
+        self.protocol.buffer_updated(len(buffer))
+        return data[len(buffer) :]
 
     async def disconnect(self) -> None:
         self.closed = True

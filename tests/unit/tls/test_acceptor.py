@@ -15,6 +15,7 @@ from subprocess import DEVNULL, PIPE
 from typing import Any, cast
 
 import pytest
+import uvloop
 
 from rusd.runtime.memory_plan import plan_memory
 from rusd.runtime.steps import ITERATION_BUDGET_S, STEP_DURATION_S
@@ -331,6 +332,29 @@ def client_hello(certs: CertificateDirectory) -> bytes:
     with suppress(ssl.SSLWantReadError):
         client.do_handshake()
     return outgoing.read()
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
+def test_queued_handshake_reads_one_piece_and_resumes_in_its_turn(
+    certs: CertificateDirectory, logs: CapturedLog, run: Any
+) -> None:
+    async def check() -> None:
+        async with listening(certs.client_config(), logs) as listener:
+            acceptor = listener.acceptor
+            acceptor._is_run_scheduled = True  # the queue gets no turn
+            acceptor._scheduler.exhaust_slice()
+            _, writer = await asyncio.open_connection("127.0.0.1", listener.port)
+            writer.write(client_hello(certs) + bytes(4 << 20))
+            honest = asyncio.create_task(is_rejected(listener, client_context(certs)))
+            await until(lambda: acceptor._scheduler.queued_count == 2, "both are queued")
+            for transport in acceptor._pending_handshakes:
+                assert not transport.is_reading()
+                assert len(transport._received) <= 16 << 10
+            acceptor._run_scheduler()
+            assert not await honest
+            writer.transport.abort()
+
+    run(check())
 
 
 @pytest.mark.parametrize("others", ["are silent", "stall after their hello"])

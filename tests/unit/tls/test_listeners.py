@@ -4,6 +4,7 @@ import asyncio
 import ssl
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -35,8 +36,8 @@ class Connection(asyncio.Protocol):
         assert acceptor is not None
         self.events: list[object] = []
         self.keep_open = keep_open
-        self.socket = MemorySocket(acceptor.wrap(lambda: self, b"rejected")())
-        self.tls = self.socket.protocol
+        self.tls: Any = acceptor.wrap(lambda: self, b"rejected")()
+        self.socket = MemorySocket(self.tls)
         self.incoming = ssl.MemoryBIO()
         self.outgoing = ssl.MemoryBIO()
 
