@@ -34,8 +34,9 @@ if TYPE_CHECKING:
 
 
 _QUEUED_WRITE_BYTES: Final = 64 << 10
-"""Queued data is passed to the transport in writes of about this size, until the kernel's buffer is
-full.
+"""A streaming call's queued data is passed to the transport in writes of about this size, until the
+kernel's buffer is full. A unary response is written in larger pieces, which saves system calls.
+Other connections do not share it, so the transport's copy only replaces the queued one.
 """
 _WRITELINES_MIN_BYTES: Final = 128 << 10
 _WRITELINES_MIN_MEAN_CHUNK_BYTES: Final = 1 << 10
@@ -117,9 +118,9 @@ class OutboundFlow:
         """Whether more DATA may be passed to the transport before the next flush."""
         return self.unflushed_bytes < self._max_flush_bytes and not self.write_paused
 
-    @property
-    def _can_write_queued(self) -> bool:
-        return self.unflushed_bytes < _QUEUED_WRITE_BYTES and self.can_write
+    def _can_write_queued(self, stream: Stream) -> bool:
+        is_unary = stream.batch is not None
+        return (is_unary or self.unflushed_bytes < _QUEUED_WRITE_BYTES) and self.can_write
 
     @property
     def data_bytes_sent(self) -> int:
@@ -236,7 +237,7 @@ class OutboundFlow:
         remaining = queue.size if max_bytes is None else min(max_bytes, queue.size)
         self.pinned_bytes -= queue.pinned_bytes
         self.shared_bytes -= queue.shared_bytes
-        while remaining > 0 and self._can_write_queued:
+        while remaining > 0 and self._can_write_queued(stream):
             size = min(remaining, self.max_frame_bytes, stream.send_window, self.window)
             if size <= 0:
                 break
@@ -261,8 +262,10 @@ class OutboundFlow:
         """Sends the queued data of streams that were waiting for the connection's flow-control
         window or for the transport, one frame per stream in round-robin order.
         """
-        while self.blocked_streams and self.window > 0 and self._can_write_queued:
+        while self.blocked_streams and self.window > 0:
             stream = next(iter(self.blocked_streams))
+            if not self._can_write_queued(stream):
+                return
             self.blocked_streams.move_to_end(stream)
             self.send_queued(stream, self.max_frame_bytes)
 
