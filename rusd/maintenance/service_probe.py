@@ -71,7 +71,7 @@ class ServiceProbe:
             message = f"requests time out: {failure}"
             yield Finding(DoctorCheck.MEMBERS, Severity.CRITICAL, message, remedy)
         if self._links.stalled_index:
-            message = "it is the leader, but no quorum stores its entries, so writes fail"
+            message = "it is the leader, but no quorum stores its entries in time, so writes fail"
             remedy = "Check the voters' disks, and the links between them"
             yield Finding(DoctorCheck.QUORUM, Severity.CRITICAL, message, remedy)
 

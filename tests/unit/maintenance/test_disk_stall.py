@@ -62,7 +62,7 @@ def test_service_probe_says_why_requests_time_out() -> None:
             each.machine.disk.stalled_until = bed.world.now + 60
         bed.put()
         assert bed.wait_for(lambda: bed.findings(DoctorCheck.QUORUM), "the finding") == [
-            "critical: it is the leader, but no quorum stores its entries, so writes fail"
+            "critical: it is the leader, but no quorum stores its entries in time, so writes fail"
         ]
         assert bed.findings(DoctorCheck.MEMBERS) == [
             "critical: requests time out: the leader cannot commit entries"
