@@ -4,6 +4,7 @@ A password is hashed before it is proposed, and only if the caller may set it.
 """
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Coroutine
 from hashlib import sha256
 from typing import Any, Final, TypeVar
@@ -12,6 +13,7 @@ from google.protobuf.message import Message
 
 from rusd.api import errors
 from rusd.api.async_handlers import cancel_with_call
+from rusd.api.authenticator import MAX_ANONYMOUS_REQUEST_BYTES
 from rusd.api.batch import BatchHandler, each_request
 from rusd.api.method_permissions import Access
 from rusd.api.pipeline import Call, Pipeline, Read
@@ -52,6 +54,10 @@ _HASHING_CALL_BYTES: Final = 6 << 10
 """The memory of a call that waits for bcrypt, besides its request: a task, its coroutines and a
 queued job. A client without an account can start tens of thousands of such calls.
 """
+_LOGIN_BUDGET_DIVISOR: Final = 16
+"""Once the waiting logins hold this fraction of the memory budget, a connection may have only one.
+They leave at bcrypt's rate, so a flood would otherwise block large calls for as long as it lasts.
+"""
 
 
 class AuthService:
@@ -76,6 +82,9 @@ class AuthService:
         self._hasher = hasher
         self._log = log
         self._tasks = BackgroundTasks()
+        self._waiting_login_bytes = 0
+        self._waiting_logins: Counter[str] = Counter()
+        """The number of unfinished logins, by their connection's address and port."""
         self._signing_slot = FairSemaphore(1)
         """Lets one JWT be signed at a time, in fair order. A signature can take milliseconds, so
         one client's logins could otherwise occupy every core, and those of other users would wait
@@ -208,10 +217,39 @@ class AuthService:
                 reservation.release()
 
         def handle(call: UnaryCall, request: _Request) -> None:
-            client, tag, _, _ = call
-            cancel_with_call(self._tasks.start(run(client, tag, request)), client, tag)
+            client, tag, _, message = call
+            is_login = isinstance(request, rpc.AuthenticateRequest)
+            if is_login and not self._has_room_for_login(client.remote, len(message)):
+                client.fail(tag, errors.TOO_MANY_LOGINS)
+                return
+            task = self._tasks.start(run(client, tag, request))
+            if is_login:
+                self._count_login(task, client.remote, len(message))
+            cancel_with_call(task, client, tag)
 
         return each_request(parse, handle)
+
+    def _has_room_for_login(self, remote: str, request_bytes: int) -> bool:
+        # Always accept a connection's only login if it has an ordinary size, so that a flood on
+        # other connections locks nobody out.
+        if remote not in self._waiting_logins and request_bytes <= MAX_ANONYMOUS_REQUEST_BYTES:
+            return True
+        max_bytes = self._pipeline.memory.capacity_bytes // _LOGIN_BUDGET_DIVISOR
+        return self._waiting_login_bytes < max_bytes
+
+    def _count_login(self, task: "asyncio.Task[None]", remote: str, request_bytes: int) -> None:
+        """Counts a login as waiting until its task has ended."""
+        size_bytes = _HASHING_CALL_BYTES + request_bytes
+        self._waiting_login_bytes += size_bytes
+        self._waiting_logins[remote] += 1
+
+        def forget(_: object) -> None:
+            self._waiting_login_bytes -= size_bytes
+            self._waiting_logins[remote] -= 1
+            if not self._waiting_logins[remote]:
+                del self._waiting_logins[remote]
+
+        task.add_done_callback(forget)
 
     async def _user_add(self, caller: Responder, tag: int, request: rpc.AuthUserAddRequest) -> None:
         request.hashedPassword = ""

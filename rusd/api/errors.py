@@ -151,6 +151,9 @@ TOO_MANY_WATCHERS: Final = Status(
 """The error when watchers exceed their memory. It ends a whole stream, because clients resume a
 failed stream but treat a canceled watcher as final.
 """
+TOO_MANY_LOGINS: Final = Status(
+    Code.UNAVAILABLE, "rusd: too many logins wait for a password check; try again", Limit.MEMORY
+)
 TOO_MANY_RENEWALS: Final = Status(
     Code.UNAVAILABLE, "rusd: too many renewals wait for the leader; try again", Limit.MEMORY
 )

@@ -398,6 +398,37 @@ async def test_waiting_login_counts_for_its_client_and_keeps_only_what_bcrypt_re
         assert (seen, memory.reserved_bytes) == ([(72, True)], 0)
 
 
+async def test_flood_of_logins_gets_a_share_of_the_memory_and_locks_nobody_out(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hashing = asyncio.Event()
+
+    async def verify(*_: object, **__: bool) -> bool:
+        await hashing.wait()
+        return False
+
+    async with auth_service(tmp_path) as service:
+        await service.call_all_ok(*CREATE_ROOT, ENABLE)
+        monkeypatch.setattr(service.passwords, "verify", verify)
+        service.member.services.watch.memory.resize(16 * 10 * (6 << 10))  # a share of ten logins
+
+        async def log_in(port: int, password: str = "") -> object:
+            client = IdentifiedClient(None)
+            client.remote = f"10.0.0.1:{port}"
+            request = AuthenticateRequest(name="root", password=password)
+            return await service.member.request(request, client)
+
+        for _ in range(2):  # finished logins free their share
+            hashing.clear()
+            flood = [asyncio.create_task(log_in(1)) for _ in range(12)]
+            honest = asyncio.create_task(log_in(2))
+            assert await asyncio.create_task(log_in(3, "p" * 5000)) == errors.TOO_MANY_LOGINS
+            hashing.set()
+            expected = [errors.AUTH_FAILED] * 10 + [errors.TOO_MANY_LOGINS] * 2
+            assert await asyncio.gather(*flood) == expected
+            assert await honest == errors.AUTH_FAILED
+
+
 @pytest.mark.medium
 async def test_logins_of_unknown_users_share_one_queue_per_address(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
