@@ -138,9 +138,8 @@ class _CallTask:
             # call, reaches the client with its message, but with the gRPC code UNKNOWN.
             status = Status(Code.UNKNOWN, str(error))
         except asyncio.CancelledError:
-            # Do not re-raise the cancellation. The task would store the exception, and in Python
-            # 3.14 its traceback has a frame of `asyncio.wait` that refers back to the task. That
-            # reference cycle would keep the call in memory until the garbage collector runs.
+            # Do not re-raise the cancellation. The task would store the exception, whose traceback
+            # refers to the handler's frames, and so to the client's request.
             status = errors.CANCELED
         finally:
             self._task = None

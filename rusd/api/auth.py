@@ -338,8 +338,8 @@ class AuthService:
         use_cache = not availability.are_passwords_outdated
         is_match = await self._hasher.verify(password, hashed, source, use_cache=use_cache)
         await availability.poll_users()
-        # `hashed` is None for an unknown user. Reject that user only here, after the same waits as
-        # for a known user, because a faster rejection would reveal which user names exist.
+        # `hashed` is None for an unknown user. Reject that user only here, after the same wait for
+        # bcrypt as for a wrong password, because a faster rejection would reveal which names exist.
         if hashed is None:
             raise AuthFailedError
         revision = None

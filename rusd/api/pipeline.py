@@ -230,7 +230,7 @@ class Pipeline:
             yield from wait_for(partial(self.barrier.wait, scope))
 
         # 2. A caller without permission is rejected now, before its call can occupy a queue. If its
-        # token is newer than this member's state, the member first catches up.
+        # simple token is newer than this member's state, the member first catches up.
         try:
             self._authorize(call)
         except TokenAheadError as ahead:
@@ -251,7 +251,8 @@ class Pipeline:
 
         # 5. The read runs in steps, and reserves memory as it finds out its size. If too little is
         # free, it drops what it has built, waits in fair order until that much is reserved, and
-        # starts again at a later revision. So no call waits for memory while it holds some.
+        # starts again, possibly at a later revision. So no call waits for memory while it holds
+        # some.
         while True:
             try:
                 if read.scan_slots is None:
@@ -441,7 +442,7 @@ class Pipeline:
             is_known = call.identity is not None or not self.authenticator.store.enabled
             write: Callable[..., None] = self._log.warn
             if failure is not None and (failure.code == Code.UNAVAILABLE or not self._has_leader()):
-                # During an outage every call fails. Rate-limit these log lines, because one per
+                # During an outage many calls fail. Rate-limit these log lines, because one per
                 # call would bury the lines that show the outage's cause.
                 write = partial(self._throttle.event, "warn", "failed call", error=failure.message)
             write(
@@ -465,7 +466,7 @@ class Pipeline:
             client.fail(tag, errors.MALFORMED_REQUEST)
             return
         if (rejection := read.validate(request)) is not None:
-            # As in etcd, if a unary call's request and auth token are both invalid, report the
+            # Unlike etcd, if a unary call's request and auth token are both invalid, report the
             # token. Only Range needs this check, because its token is normally checked later, after
             # ReadIndex. Other unary reads had their token checked on arrival.
             is_unary = not isinstance(client, StreamedCall)

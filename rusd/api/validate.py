@@ -81,8 +81,8 @@ def has_too_many_fields(message: bytes, max_operations: int) -> bool:
                     position += _FIXED_FIELD_BYTES.get(kind, 0)
         except IndexError:
             # This part of the request is malformed, but keep counting the fields of the others. The
-            # parser will not necessarily stop here: inside an unknown protobuf group, it skips
-            # malformed contents without an error, and still parses the rest of the request.
+            # parser will not necessarily stop here: inside an unknown protobuf group, it skips each
+            # field's contents unchecked, and still parses the rest of the request.
             continue
     return False
 

@@ -59,8 +59,9 @@ def _refuse_earlier_data(data: Path, wal: str) -> None:
     # after a finished conversion. A conversion writes no log entry, so an entry in the WAL proves
     # that a member has run on the converted data.
     frames = read_intact_frames(last_wal_directory(data, wal))
-    # Safety: existing data of rusd may be overwritten only if an interrupted conversion left it.
-    # Any other data may have writes that etcd's snap/db lacks.
+    # Safety: existing data of rusd may be overwritten only if an interrupted conversion left it, or
+    # the operator has rolled it back to etcd (`has_rusd_data` is then false). Any other data may
+    # have writes that etcd's snap/db lacks.
     is_interrupted = exists(renamed_snap) and not any(entries for entries, _ in frames)
     if any(list_directory(renamed_snap)) or (has_rusd_data(data) and not is_interrupted):
         raise OSError(
@@ -99,7 +100,7 @@ def _convert_locked(data: Path, wal: Path, log: Logger) -> None:
             log.info("converting an etcd data directory", path=str(data), size=backup.size)
             make_directory(renamed_snap)
             for path in (*list_directory(wal, "*.log"), *list_directory(wal, IDENTITY_FILE)):
-                # An earlier conversion, which crashed or was undone, has left this file of rusd.
+                # This file of rusd is left from before an earlier conversion crashed or was undone.
                 path.unlink()
                 # Make each deletion durable. The new WAL gets another ID, so if a crash brought an
                 # old segment back, the member would find two IDs and refuse to start.

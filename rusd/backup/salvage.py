@@ -256,8 +256,8 @@ class _SalvagedDatabase:
                 self.keys.write_state_rows([(AUTH_ENABLED_ROW, b"\x01")])
                 losses.append("whether authentication was enabled: it is enabled in the snapshot")
         elif not is_known or get(state, AUTH_ENABLED_ROW) is not None:
-            # There is no root user. With authentication enabled, no client could administer the
-            # restored cluster.
+            # There is no root user, which must exist while authentication is enabled. Without that
+            # user, the restored cluster might have no administrator.
             self.keys.write_state_rows([(AUTH_ENABLED_ROW, None)])
             losses.append(
                 "the authentication settings. AUTHENTICATION IS DISABLED IN THE SNAPSHOT: if it "

@@ -258,7 +258,7 @@ def check_volumes(data_dir: Path, volumes: Volumes) -> None:
     """Raises OSError if the member would start empty in `data_dir`, although etcd's data is on the
     same volume or in Bitnami's data directory.
     """
-    # Imported here because the image's `etcdctl` command does not need this module.
+    # Imported here because most `etcdctl` commands do not need this module.
     from rusd.storage.format_version import reject_overlooked_etcd_data
 
     for directory in (volumes.containing(data_dir), volumes.bitnami):

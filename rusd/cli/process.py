@@ -82,7 +82,6 @@ def run_program(args: Sequence[str], variables: Mapping[str, str]) -> ProgramFai
     It inherits the caller's descriptors, except standard input, which belongs to the calling
     script. It is never killed, because its own children would continue.
     """
-    # Imported here because most commands run no program, and should start quickly.
     import subprocess
 
     try:

@@ -150,7 +150,8 @@ def serve(ctx: click.Context) -> None:
 
 
 def _version_text() -> str:
-    # Imported here because `importlib.metadata` takes 30 ms to load, and only --version needs it.
+    # Imported here because `importlib.metadata` takes 30 ms to load, and most subcommands do not
+    # need it.
     import importlib.metadata
     import platform
 

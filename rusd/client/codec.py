@@ -100,8 +100,8 @@ class Codec:
             min_create_revision=get.min_create_revision,
             max_create_revision=get.max_create_revision,
         )
-        # Leave the sort order unset for the default, ascending by key. etcd reads the whole range
-        # for any explicit order, even with a limit.
+        # Leave the sort order unset for the default, ascending by key. Some etcd releases read the
+        # whole range for any explicit order, even with a limit.
         if get.reverse or get.sort != "key":
             order = "DESCEND" if get.reverse else "ASCEND"
             request.MergeFrom(rpc.RangeRequest(sort_target=get.sort.upper(), sort_order=order))

@@ -53,7 +53,6 @@ def resolve(endpoint: str, options: Options) -> list[str]:
     host, number = split_target(target)
     hosts: Sequence[str] = (host,)
     if host.endswith("."):
-        # Imported here because the resolver module loads asyncio, which is slow to import.
         from rusd.runtime.resolver import find_in_hosts_file
 
         hosts = find_in_hosts_file(host) or hosts

@@ -34,8 +34,8 @@ _MIN_CONNECT_TIMEOUT_S: Final = 20.0
 The value is gRPC's (doc/connection-backoff.md).
 """
 _MAX_CONCURRENT_DIALS: Final = 16
-# How soon to try an endpoint's other IP version. This is the "Connection Attempt Delay" that RFC
-# 8305, section 5, recommends.
+# How soon the next dial starts while an endpoint has an untried IP version. This is the "Connection
+# Attempt Delay" that RFC 8305, section 5, recommends.
 _OTHER_FAMILY_DELAY_S: Final = 0.25
 
 
@@ -228,7 +228,7 @@ class ConnectionPool:
             return -inf
         timeout = options.keepalive_timeout
         # `needs_probe` means that a write is held back until this member responds to a probe
-        # request. Wait at most the dial timeout for that response before trying other members.
+        # request. Wait at most a round trip plus the dial timeout before trying other members.
         if current.needs_probe:
             timeout = min(timeout, options.dial_timeout)
         return max(current.probed_at, current.checked_at) + current.round_trip_s + timeout

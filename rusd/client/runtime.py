@@ -331,8 +331,8 @@ class _ThreadChannel:
         on_done: Callable[[], None],
         timeout: float,
     ) -> PendingCall:
-        # Try a short blocking call first if the member has been fast. For a non-blocking call
-        # grpcio starts a thread, which doubles the CPU time of the read.
+        # Try a short blocking call first if the member has been fast. For a non-blocking call on an
+        # idle channel, grpcio starts a thread, which doubles the CPU time of the read.
         started_at = monotonic()
         limit_s = min(timeout / _BLOCKING_MARGIN, _MAX_BLOCKING_S)
         if self._last_read_s < limit_s / _BLOCKING_MARGIN and not self._is_cooperative:

@@ -238,8 +238,8 @@ class AsyncSession(AsyncResource):
                 due_at = now() + self._ttl * _HEDGE_AFTER_TTL_FRACTION
                 renewal = self._renew_with_retries(due_at)
                 transport.runtime.spawn(renewal, "renewal", self._record_renewal_failure)
-        # The session is lost, but its lease is not revoked. The time until the lease expires is the
-        # safety margin in which the holder can stop before another client takes over.
+        # Do not revoke the lease here. If it was not renewed in time, the time until it expires is
+        # the safety margin in which the holder can stop before another client takes over.
         failure = self._renewal_failure or "; ".join(transport.failures.copy().values())
         self._mark_lost(self._describe_loss() + (f" ({failure})" if failure else ""))
 

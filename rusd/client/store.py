@@ -29,8 +29,8 @@ from rusd.client.watch_stream import WatchMultiplexer
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime.backoff import Backoff
 
-# Unlike other writes, these two may be retried. A duplicate grant creates a lease that has no keys
-# and expires, and a repeated revocation finds no lease.
+# Unlike most writes, these two may be retried after an unknown outcome. At worst, a duplicate grant
+# creates a lease that has no keys and expires, and a repeated revocation finds no lease.
 RETRYABLE_LEASE_GRANT = methods.GRANT._replace(repeatable=True)
 _RETRYABLE_LEASE_REVOKE = methods.REVOKE._replace(repeatable=True)
 _MAX_CONFLICT_BACKOFF_S: Final = 1.0

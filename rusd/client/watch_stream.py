@@ -728,8 +728,8 @@ class WatchMultiplexer:
                     subscription.notify()
             raise StatusError("UNAVAILABLE", "the member closed the watch stream")
         except Exception as error:
-            # Catch every exception, not only gRPC errors. After a protocol violation, consumers
-            # would otherwise wait forever.
+            # Catch every exception, not only gRPC errors, so that a protocol violation fails the
+            # watches. Otherwise the stream would just be reopened, perhaps forever.
             reader.fail(error)
 
     def _suspect_rollback(self) -> None:
@@ -795,7 +795,7 @@ class WatchMultiplexer:
                 if not transport.is_temporary(error):
                     # A permanent error does not show that the cluster was restored from a backup,
                     # so the history counts as intact. If the error is a missing permission, the
-                    # server rejects the watch itself too.
+                    # server rejects the watch itself too, the next time that it is resumed.
                     break
             failures += 1
             await transport.back_off(failures)

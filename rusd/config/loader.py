@@ -85,9 +85,9 @@ def load(args: Sequence[str], environ: Mapping[str, str]) -> Config:
     fields.setdefault("data_dir", f"{own_name}.etcd")
     urls = fields.get("initial_advertise_peer_urls", DEFAULTS.initial_advertise_peer_urls)
     single_member = (InitialMember(own_name or DEFAULTS.name, urls),)
-    # etcd recognizes the default --initial-cluster by its value. So even if the user has spelled
-    # that value out, it is replaced below by one that uses this member's name, or by none if
-    # discovery is configured.
+    # etcd recognizes the default --initial-cluster by its value. So for a member with a non-default
+    # name, that value is replaced even if the user has spelled it out. The replacement below uses
+    # this member's name, or is empty if discovery is configured.
     if own_name != DEFAULTS.name and fields.get("initial_cluster") == DEFAULTS.initial_cluster:
         del fields["initial_cluster"]
     fields.setdefault(

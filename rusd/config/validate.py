@@ -221,7 +221,7 @@ def check_bootstrap(config: Config, *, may_resolve_later: bool = False) -> None:
         )
     if config.initial_cluster_state == "new":
         # Only a new cluster needs this check of the advertised URLs. A member that joins an
-        # existing cluster gets its identity from the cluster, not from --initial-cluster.
+        # existing cluster gets its ID and peer URLs from that cluster's member list.
         advertised = config.initial_advertise_peer_urls
         hosts = [url.host for url in {*own_urls} ^ {*advertised} if not url.is_unix]
         if not (may_resolve_later and any(look_up_host(each).result().error for each in hosts)):

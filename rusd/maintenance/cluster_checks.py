@@ -144,7 +144,8 @@ def diagnose(
             else each
             for each in findings
         ]
-    # Remove duplicates: the leader and a diverged member both report the same finding.
+    # Remove duplicates, such as an alarm that several endpoints report, or a diverged log that both
+    # its member and the leader report.
     ordered = sorted(
         dict.fromkeys(findings),
         key=lambda each: (list(Severity).index(each.severity), list(DoctorCheck).index(each.check)),
@@ -227,8 +228,8 @@ def _incomplete_checks(
         for check in (DoctorCheck.CLOCKS, DoctorCheck.BACKUP, DoctorCheck.UPGRADE):
             missing.setdefault(check, reason)
     if not _has_leader(view):
-        # Without a leader, these checks are unreliable: only a leader knows which followers have
-        # stopped with a conflicting log, only a leader writes the archive, and a member's list of
+        # Without a leader, these checks are unreliable: some diverged logs are detected only
+        # through a leader's messages, only a leader writes the archive, and a member's list of
         # alarms may be outdated.
         for check in (DoctorCheck.HISTORY, DoctorCheck.BACKUP, DoctorCheck.ALARMS):
             missing.setdefault(check, "there is no leader")

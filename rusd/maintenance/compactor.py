@@ -124,7 +124,7 @@ class Compactor:
         while self._watchers.needs_events_up_to(revision):
             # After the deadline, stop waiting for watchers that have fallen behind. But always wait
             # until the events up to `revision` have been sent to the synced watchers: sending them
-            # reads the rows that this compaction deletes, and no client can stall it.
+            # may read rows that this compaction deletes, and no client can stall it.
             if self._loop.time() > deadline and self._watchers.synced_revision >= revision:
                 break
             yield _WATCHER_POLL_INTERVAL_S

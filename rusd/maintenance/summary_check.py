@@ -138,8 +138,8 @@ class SummaryChecker:
         learners = {local_id} - voters
         copies = {each for each, found in by_voter.items() if found.is_copy}
         # Safety: a peer that has installed another member's snapshot holds only a copy of that
-        # member's data. Ignore its summary until a comparison has found that all voters agree with
-        # it. A corrupt member and its copy would otherwise outvote the intact member.
+        # member's data. Leave it out of the quorum until a comparison has found that all voters
+        # agree with it. A corrupt member and its copy would otherwise outvote the intact member.
         witnesses = {each: found for each, found in summaries.items() if each not in copies}
         # Safety: stop this member only if a quorum of voters agrees on a summary of the data that
         # differs from its own. In any other mismatch, this member may have the good copy.
@@ -180,7 +180,7 @@ class SummaryChecker:
             raise PeerCallError(str(error) or type(error).__name__) from None
         has_same_history = replica.raw.compare_position(commit) is Relation.CONTAINS
         # Safety: return no summary if the requester's Raft log may differ from this member's. The
-        # summaries would then differ without any corruption.
+        # summaries could then differ without any corruption.
         summary = self._summary_at(request.applied_index) if has_same_history else None
         return pb.SummaryResponse(values=summary, is_copy=self._is_copy).SerializeToString()
 

@@ -180,8 +180,8 @@ def find_conflicting_peers(view: ClusterView) -> list[ProbeResult]:
         if reply.comparison is HistoryComparison.CONFLICTS
         and (
             reply.urls in members
-            # A process that is still starting is probed only if this cluster expects it or it has
-            # contacted this member. So it is not unrelated, and its conflict counts.
+            # A process that is still starting does not report its stored member list, so it cannot
+            # be shown to be unrelated, and its conflict counts.
             or not reply.is_running
             or reply.state.cluster_id == view.own_state.cluster_id
             or _lists_local_member(view, reply)
@@ -301,7 +301,7 @@ def _peers_without_data(view: ClusterView) -> list[ProbeResult]:
             is_lost = bool(member.clientURLs) or view.leaderless_s > MEMBERSHIP_LAG_S
             return reply.phase == pb.RETIRED or (reply.phase == pb.EMPTY and is_lost)
         # A running peer lacks the data if its member ID is not the one that the local member list
-        # has for its URLs. But if it has a leader or a longer log, it may be a legitimate
+        # has for its URLs. But if it has a leader or a longer committed log, it may be a legitimate
         # replacement that the list does not show yet, so it does not count as lacking data.
         is_ahead = state.has_leader or state.position.index > view.own_state.position.index
         return state.member_id != member.ID and not is_ahead

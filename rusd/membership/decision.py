@@ -207,9 +207,9 @@ def _decide_with_intact_data(
     running = [reply for reply in replies if reply.is_running]
     # Decide for each running peer whether it may belong to another cluster. If this member ever had
     # peers, an equal cluster ID is enough to trust the peer: even if that is wrong, this member
-    # needs its peers' votes to serve, and the peer handshake compares the Raft logs. A member that
-    # was always alone would serve at once, without that check. So it trusts a peer only if their
-    # Raft logs are compatible, which is checked below.
+    # needs other voters to serve (unless it is the only one left), and the peer handshake compares
+    # the Raft logs. A member that was always alone would serve at once, without that check. So it
+    # trusts a peer only if their Raft logs are compatible, which is checked below.
     is_other = [
         reply.state.cluster_id != summary.cluster_id or not summary.ever_had_peers
         for reply in running
@@ -258,8 +258,8 @@ def _decide_with_restored_data(
         reply.is_running and not _lists_local_member_as_unstarted(local, reply)
         for reply in same
     ):
-        # The cluster has already run with this member, so its data was restored a second time, and
-        # lacks whatever the member acknowledged in between.
+        # The cluster has removed this member, or has already run with it. In the second case, the
+        # data was restored again, and lacks whatever the member acknowledged in between.
         return MarkStale()
     if any(reply.state.has_leader for reply in same):
         return Resume()
@@ -422,8 +422,9 @@ def _decide_without_data(
         if timed_out and elapsed_s < _EXISTING_CLUSTER_TIMEOUT_S:
             return Wait("waiting for a member of the existing cluster")
         if any(reply.ever_listed_local_member for reply in replies if reply.urls in initial):
-            # A peer lists this process as an initial member, and bootstraps only while its probes
-            # show that this process has no data. So keep responding to probes instead of exiting.
+            # An initial member has listed this process, and may be unable to bootstrap unless its
+            # probes show that this process has no data. So keep responding to probes instead of
+            # exiting.
             return Wait("waiting for the other initial members to start the cluster")
         return Refuse(
             "cannot fetch cluster info from peer urls: "
@@ -664,8 +665,8 @@ def _join_to_complete_quorum(
     slot = listing.listed_local_member
     if slot is None or slot.isLearner or not _is_unstarted_configured_member(slot):
         return None
-    # Safety: only a process that never had data may take this member ID. One whose data was
-    # quarantined may have voted, and must not vote again.
+    # Safety: only a process with an empty data directory may take this member ID. One whose data
+    # was quarantined may have voted, and must not vote again.
     if local.data_state is not DataDirState.EMPTY:
         return None
     # Safety: `slot` is this member's entry in one peer's member list, and shows it as never
@@ -759,8 +760,9 @@ def _join_as_listed_member(reply: ProbeResult) -> StartupAction:
     slot = reply.listed_local_member
     assert slot is not None
     if slot.clientURLs:
-        # A member with client URLs has run before, and this process lacks its log. etcd lets such a
-        # member start, and it then panics at the first heartbeat.
+        # A member with client URLs has run before, and this process lacks its log. With
+        # --initial-cluster-state=existing, etcd lets such a member start, and it then panics at the
+        # first heartbeat.
         return Refuse(f"member {slot.ID:x} has already been bootstrapped")
     return Join(_joining_identity(reply.state.cluster_id, slot, reply.state.members))
 

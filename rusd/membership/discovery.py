@@ -193,8 +193,7 @@ class _DiscoveryRegistry:
 
 def _connect(config: Config) -> "Client":
     """Returns a client of the discovery service. Raises ConfigError."""
-    # The client is imported only here, because it loads grpcio, which a member does not need
-    # without discovery.
+    # The client is imported only here, because it loads grpcio, which most members do not need.
     configure_grpc()
     from rusd.client import Client
 
@@ -230,8 +229,8 @@ def _connect(config: Config) -> "Client":
             insecure_skip_tls_verify=config.discovery_insecure_skip_tls_verify,
             timeout=config.discovery_request_timeout,
             dial_timeout=config.discovery_dial_timeout or config.discovery_request_timeout,
-            # As in etcd, a keepalive time of 0 disables keepalive pings. Passing the request
-            # timeout has that effect, because no call lasts longer.
+            # In etcd, a keepalive time of 0 disables keepalive pings. This client rejects 0, so
+            # pass the request timeout instead, which makes the pings rare.
             keepalive_time=config.discovery_keepalive_time or config.discovery_request_timeout,
             keepalive_timeout=config.discovery_keepalive_timeout
             or config.discovery_request_timeout,

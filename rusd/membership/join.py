@@ -173,13 +173,13 @@ class JoinClient:
         """Returns whether `url` serves etcd's HTTP peer API, which rusd does not have. Does
         blocking I/O.
         """
-        # `http.client` is imported only here, because importing it would slow down every start.
         from http.client import HTTPException
 
         config = self._config
         try:
             # The server's certificate is not verified, because it may be self-signed
-            # (--peer-auto-tls). That is safe: the response only selects an error message.
+            # (--peer-auto-tls). At worst, a forged response makes this process exit with an error
+            # instead of retrying the join.
             connection = http_connection(
                 url, PROBE_TIMEOUT_S, "", config.peer_cert_file, config.peer_key_file, verify=False
             )

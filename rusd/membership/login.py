@@ -67,7 +67,8 @@ def _authenticate(connection: "SingleConnection", name: str, password: str) -> T
         body = connection.call("/etcdserverpb.Auth/Authenticate", request, _CALL_TIMEOUT_S)
     except StatusError as error:
         if error.code == "FAILED_PRECONDITION":
-            # Authentication is not enabled on the server, so calls need no token.
+            # This code normally means that authentication is not enabled, so calls need no token.
+            # A learner also rejects a login with this code.
             return ()
         raise
     return (("token", rpc.AuthenticateResponse.FromString(body).token),)

@@ -279,9 +279,9 @@ class HistoryMonitor:
         )
 
         def probe_at(urls: PeerUrls) -> Awaitable[ProbeResult]:
-            # Sending this member's peer URLs makes the receiver probe back. Leave them out for a
-            # non-member that has merely contacted this one, or the two would probe each other
-            # forever.
+            # Sending this member's peer URLs makes a receiver that does not know them probe back.
+            # Leave them out for a non-member that has merely contacted this one, or the two would
+            # probe each other forever.
             request = pb.ProbeRequest(
                 position=encode_position(summary.position),
                 peer_urls=own_urls if urls in expected else (),

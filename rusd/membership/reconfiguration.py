@@ -334,7 +334,7 @@ class MembershipChanger:
         self, action: MemberAction, member: Member, max_learners: int = 0
     ) -> list[Member]:
         if member.ID == NO_MEMBER:
-            # Reject member ID 0 here. The leader would drop such a forwarded change without a
+            # Reject member ID 0 here. The leader would drop a forwarded removal of ID 0 without a
             # response, and the call would time out.
             raise MemberNotFoundError
         change = MemberChange(action, member, max_learners or self._max_learners)

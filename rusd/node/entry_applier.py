@@ -117,7 +117,7 @@ class EntryApplier:
             keyspace.set_durable_log_position(None)
         if entry.kind == EntryKind.EPOCH:
             keyspace.set_state_row(*epoch_row(decode_epoch(entry.index, data)))
-            # An EPOCH entry only marks the start of a leader's term, so apply it as an empty batch.
+            # An EPOCH entry contains no requests, so apply it as an empty batch.
             data = b""
             for callback in self.on_epoch:
                 callback()

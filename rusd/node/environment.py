@@ -41,7 +41,7 @@ def _put_and_yield(queue: SimpleQueue[Any], item: Any) -> None:
     queue.put(item)
     # The thread that waits on the queue needs the GIL, which compiled modules hold for as long as
     # they run. That would delay the thread by about 0.5 ms, so release the GIL with `sleep(0)`
-    # until the thread has taken the item.
+    # until the thread has taken the item, or `_THREAD_WAKEUP_S` has passed.
     until = clocks.monotonic() + _THREAD_WAKEUP_S
     while not queue.empty() and clocks.monotonic() < until:
         clocks.sleep(0)
@@ -92,7 +92,7 @@ async def _open_channel(endpoint: str, options: Options) -> "GrpcChannel":
 
     addresses = await _look_up_endpoint(endpoint, options)
     # `channel_arguments` reads TLS files and may block on the network. Run it on a thread of its
-    # own, because disk I/O may need the threads of the event loop's default executor.
+    # own, because other work, such as signing tokens, needs the event loop's default executor.
     thread = ThreadPoolExecutor(1, "dial")
     arguments = thread.submit(channel_arguments, endpoint, options, *addresses)
     thread.shutdown(wait=False)

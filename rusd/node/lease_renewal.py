@@ -306,8 +306,8 @@ class LeaseRenewer:
                     renewed[lease] = 0
                     continue
                 # Safety: a new leader restarts a lease with the remaining TTL in the log. If that
-                # is less than the full TTL, restore it first, or a failover could expire the lease
-                # before the TTL that the client was told.
+                # is less than the full TTL, or is about to be, restore it first. Otherwise a
+                # failover could expire the lease before the TTL that the client was told.
                 if found.is_full_ttl_logged:
                     renewed[lease] = found.ttl
                 else:

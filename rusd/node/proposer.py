@@ -352,7 +352,7 @@ class Proposer:
                 if each is not waiter
             }
             self._check_idle()
-            # If the change failed, the future `done` holds the error, whose traceback references
+            # If the change failed, the future `done` may hold the error, whose traceback references
             # this frame and its variables. Break that cycle, which only the garbage collector could
             # free.
             del done, waiter
@@ -574,7 +574,7 @@ class Proposer:
         if is_slow or self._slowdown > 1:
             # `_slowdown` scales the cost estimates. Move it towards this batch's ratio of measured
             # to estimated time, but in limited steps: one garbage collection or one cheap batch
-            # proves little about the next batches.
+            # proves little about the next batches. A batch that is not slow always lowers it.
             step = _MAX_SLOWDOWN_GROWTH if is_slow else _SLOWDOWN_DECAY
             highest = min(self._slowdown * step, _MAX_SLOWDOWN)
             self._slowdown = max(1.0, self._slowdown / 2, min(cpu_s / batch.cost_s, highest))
@@ -694,8 +694,9 @@ class Proposer:
             )
             self._time_out(expired, cutoff)
         if self._checked_sequence == self._last_sequence:
-            # Nothing was proposed since the previous check, so the queue is stuck and there is time
-            # to scan it. Drop the requests whose clients no longer wait, to free memory.
+            # Nothing was proposed since the previous check, so the queue is idle or stuck, and
+            # there is time to scan it. Drop the requests whose clients no longer wait, to free
+            # memory.
             for request in self._backlog.remove(_is_abandoned):
                 request.caller.fail(request.tag, self._status_of(CanceledError()))
         self._checked_sequence = self._last_sequence

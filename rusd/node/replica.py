@@ -469,8 +469,8 @@ class Replica:
                 self._process_ready()
                 if self._can_apply():
                     self._apply_committed()
-                    # Poll the Raft core again. Once entries are applied, it may hand out more
-                    # committed entries, or a snapshot that it had deferred until then.
+                    # Poll the Raft core again. Once entries are applied, it may have new output,
+                    # such as a snapshot that it had deferred until then.
                     self._run_requested = True
         finally:
             self._running = False
@@ -582,8 +582,8 @@ class Replica:
             # crash in between leaves the old log, and the new commit index would mark its last
             # entries as committed although they may never have been.
             if hard_state is not None:
-                # `wal.hard_state` shows only synced writes. Sync first, or the next line could undo
-                # a commit index that an earlier job has buffered.
+                # `wal.hard_state` shows only synced writes. Sync first, or the write below could
+                # undo a commit index that an earlier job has buffered.
                 wal.sync()
                 # Safety: keep the old commit index until the snapshot is installed. After a crash,
                 # the new one could point beyond the end of the old log.
@@ -651,9 +651,9 @@ class Replica:
             if applied is not None:
                 self._record_applied(applied)
         except Exception as error:
-            # A request's own error becomes its response and never gets here. After any other error
-            # the state machine could differ from the log, or watchers could miss events, so the
-            # replica must stop.
+            # A request's error becomes its response, unless it may be specific to this member, such
+            # as a disk failure. After an error that gets here, the state machine could differ from
+            # the log, or watchers could miss events, so the replica must stop.
             self.fail(error)
 
     def _poll_write_stall(self) -> bool:

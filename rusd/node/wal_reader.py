@@ -33,7 +33,7 @@ class WalReader:
             # Catch every error, because the follower would wait forever if the Raft core got no
             # result. A failure is expected if the core has stopped retaining these entries during
             # the read, because their WAL segment may be deleted. If the entries are still retained,
-            # stop serving followers from the WAL, so that they get a snapshot instead.
+            # release all retained entries, so that followers that need them get a snapshot instead.
             if start >= raw.first_retained_index:
                 self._log.warn("failed to read the WAL; followers get a snapshot", error=error)
                 raw.release(raw.first_index - 1)

@@ -51,8 +51,8 @@ def _flow(request: EntryRequest) -> Flow:
     if request.kind == RequestKind.LEASE_CHECKPOINT or request.caller.identity is MEMBER_IDENTITY:
         return _MEMBER_FLOW
     if request.kind == RequestKind.AUTHENTICATE:
-        # The fair queue gives each pair of user and address one share. A login has no identity yet,
-        # so use the user that it names, or that client would get a second, anonymous share.
+        # The fair queue gives each user one share. A login has no identity yet, so use the user
+        # that it names, or that client would get a second, anonymous share.
         return request.parsed.user, request.caller.remote
     return flow_of(request.caller)
 

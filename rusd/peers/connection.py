@@ -411,8 +411,8 @@ class PeerConnection(asyncio.Protocol):
         # `asyncio.Transport`, but do not inherit from it.
         opened = cast(asyncio.Transport, transport)
         if self._closing:
-            # The dial was cancelled while it was connecting. Do not register the connection: uvloop
-            # never calls `connection_lost` for such a transport.
+            # The connection was aborted before it opened, so do not register it. If the cause was a
+            # cancelled dial, uvloop never calls `connection_lost` for the transport.
             opened.abort()
             return
         self._transport = opened
@@ -619,8 +619,8 @@ class PeerConnection(asyncio.Protocol):
         if made_progress or not unsent:
             self._last_write_progress_at = now
         if made_progress and self._unsent_bytes_at_last_check:
-            # The peer is still draining a backlog. The last ping was queued behind those bytes, so
-            # its pong cannot be expected yet: restart the read timeout.
+            # The peer is still draining a backlog. No ping is sent while bytes are unsent, so no
+            # pong can be expected yet: restart the read timeout.
             self._last_received_at = now
         self._sent_bytes_at_last_check = sent
         self._unsent_bytes_at_last_check = unsent
@@ -651,8 +651,8 @@ def _set_socket_options(transport: asyncio.Transport) -> None:
         return
     options = {socket.TCP_NODELAY: 1}
     if hasattr(socket, "TCP_NOTSENT_LOWAT"):
-        # Data in the kernel's send buffer can no longer be dropped or overtaken by newer messages,
-        # so keep that buffer small: 240 kB instead of 4 MB.
+        # Data in the kernel's send buffer delays newer messages, and the send queue's limit does
+        # not count it. So keep that buffer small: 240 kB instead of 4 MB.
         options[socket.TCP_NOTSENT_LOWAT] = _NOTSENT_LOWAT_BYTES
     for option, value in options.items():
         with contextlib.suppress(OSError):

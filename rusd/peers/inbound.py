@@ -484,8 +484,8 @@ class PeerAcceptor:
             # Break the cycle, or only the garbage collector would free their buffers.
             if (lost := reader.exception()) is not None:
                 lost.__traceback__ = None
-        # Only a failed stream gets here. It keeps counting towards `max_streams` during this delay,
-        # so a sender whose streams fail at once cannot flood the log with retries.
+        # Only a stream whose handler raised an error gets here. The stream keeps counting towards
+        # `max_streams` during this delay, so that rapid retries cannot flood the log.
         await asyncio.sleep(_FAILED_STREAM_DELAY_S)
 
 

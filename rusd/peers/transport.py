@@ -177,8 +177,9 @@ class PeerTransport:
         protocol_factory = with_optional_tls(
             self._acceptor.create_connection, secure, plain, self._limits.hello_timeout
         )
-        # Accept one connection at a time. Only a limited number may wait for their handshake, so a
-        # flood that was accepted faster would evict real peers before they finish theirs.
+        # Accept one connection per event loop iteration. Only a limited number may wait for their
+        # handshake, so a flood that was accepted faster could evict real peers before they finish
+        # theirs.
         listener = Listener(host, port, protocol_factory, fd_quota, max_accepts=lambda: 1)
         await listener.start()
         self._listeners.append(listener)

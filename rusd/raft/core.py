@@ -850,9 +850,9 @@ class RaftCore:
         if self.log.contradicts(message.index, message.term, message.epoch):
             self._on_conflicting_leader(message)
         else:
-            # The read index is committed, so adopt it as the commit index now. The read would
-            # otherwise wait for the APPEND that announces it, which may be queued behind large
-            # entries.
+            # The read index is committed, so adopt it as the commit index now if this log has that
+            # entry. The read would otherwise wait for the APPEND that announces the commit, which
+            # may be queued behind large entries.
             self._commit_if_present(message.index, message)
             self.reads.append(ReadState(message.index, message.context))
 

@@ -290,7 +290,7 @@ class Leader:
         if message.context:
             # A reply with a context belongs to a heartbeat that was sent to confirm reads. Such
             # replies are frequent, so they skip the code below, which resumes replication after a
-            # reply to a periodic heartbeat. Otherwise each of them would repeat a probe, or let
+            # reply to a periodic heartbeat. Otherwise each of them could repeat a probe, or let
             # another APPEND exceed the in-flight limits.
             self.reads.record_echo(message.sender, message.context)
             self._release_confirmed_reads()

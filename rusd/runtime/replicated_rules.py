@@ -28,8 +28,9 @@ class KeyCountRules:
     """How many existing keys one request adds to a new quota's usage: a few milliseconds."""
 
 
-# These limits decide which requests count as large. A large request is applied in steps, and may
-# store its deletes as tombstone blocks: rows that each list many deleted keys.
+# A transaction that exceeds one of these limits, or `max_small_request_keys`, counts as large. It
+# is applied in steps, and may store its deletes as tombstone blocks: rows that each list many
+# deleted keys.
 
 MAX_SMALL_TXN_SCANNED_BYTES = 8 << 20
 """A transaction that compares or sorts by more stored bytes runs in steps."""
@@ -50,8 +51,7 @@ limited anyway.
 """
 
 # A tombstone block is a row that lists many keys of a large delete, and is written before the
-# delete commits. Its size must never vary, because a delete that is replayed after a crash must
-# overwrite exactly the blocks that the first attempt wrote.
+# delete commits.
 
 MAX_BLOCK_KEY_BYTES = 1 << 20
 """Approximate limit on the total size of the keys in one tombstone block."""

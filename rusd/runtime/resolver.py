@@ -199,7 +199,7 @@ def _find_names(address: str) -> LookupResult:
     """Reads the hosts file and then DNS, as Go does. The C library returns only the first name, and
     a pod has one for each of its services.
     """
-    # dnspython is imported only here, because only members with peer TLS need reverse lookups.
+    # The import of dnspython is deferred, because only members with peer TLS need reverse lookups.
     import dns.resolver
 
     wanted = parse_ip_address(address)

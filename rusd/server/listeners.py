@@ -226,7 +226,7 @@ class Listeners:
             await _serve_at(
                 address, self._client_server, self._tls, protocols, self._fd_budget.clients, sockets
             )
-            # This log line keeps etcd's wording, because scripts wait for it.
+            # This log line starts with etcd's wording, because scripts wait for those words.
             is_local = address.host in ("127.0.0.1", "::1")
             risk = ", to this machine only" if is_local else "; this is strongly discouraged!"
             how = f"insecurely{risk}" if address.is_plain else "securely"

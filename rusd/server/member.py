@@ -299,9 +299,9 @@ def _open_storage(
     if plan.clears_divergence:
         quarantine.clear_divergence(data_dir)
     if plan.identity is not None and plan.identity.is_joining:
-        # A joining member does not yet know which data format version (feature level) the cluster
-        # uses, so its directory starts with the oldest, 1. Installing a snapshot upgrades the
-        # format to the cluster's.
+        # A joining member does not yet know the cluster's feature level, so its directory starts
+        # with the data format of the oldest level, 1. Installing a snapshot upgrades the format to
+        # that of the cluster's level.
         set_format(data_dir, 1)
     engine = environment.open_engine(
         data_dir / "member", is_small=0 < config.quota_backend_bytes < SMALL_DATABASE_BYTES

@@ -40,7 +40,7 @@ def _validate_and_run(
     if not config.uses_discovery and not _has_data(config):
         check_bootstrap(config, may_resolve_later=True)
     if config.uses_tls:
-        # Imported here because the TLS modules are slow to load, and only TLS flags need them.
+        # Imported here because a member without TLS does not need this module.
         from rusd.tls.config import validate_tls_flags
 
         validate_tls_flags(config)

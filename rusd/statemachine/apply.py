@@ -381,8 +381,7 @@ class Applier:
             # Prefetch values only before the entry's first request, never between requests. Before
             # each wait for the disk, unwritten changes must go to RocksDB, which ends the current
             # write batch. Whether a wait is needed depends on this member's cache, so waits between
-            # requests would split the entry into unpredictable batches. `_undo_request` applies
-            # requests again after a rollback, and could not reproduce that split.
+            # requests would split the entry into unpredictable batches.
             for wait in load_values(self.keyspace, keys):
                 if self.keyspace.has_unwritten_changes:
                     self._write_partial_entry(context.log_index, context.applied_count)
@@ -598,8 +597,8 @@ class Applier:
                 # here.
                 self.authorizer.check_txn(self.current_identity, request)
             except (PermissionDeniedError, UserEmptyError):
-                # As in etcd, a caller without permission gets the alarm's error. The error thus
-                # does not reveal whether the key exists.
+                # As in etcd, a caller without permission gets the alarm's error, whether or not
+                # the key exists.
                 raise NoSpaceError from None
         return self.reserve.apply(request)
 

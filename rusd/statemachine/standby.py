@@ -297,9 +297,10 @@ class StandbyState:
             # passwords that were replaced on the source would work again.
             if is_planned and old.outdated_passwords_revision:
                 return False
-            # Safety: a standby that has not finished loading the primary's snapshot lacks data, and
-            # must never be promoted. A forced promotion may lack the newest revisions, so it must
-            # raise the revision (`bump`), or clients would see revision numbers reused.
+            # Safety: a standby that has not finished loading its first snapshot of the primary
+            # lacks data, and must never be promoted. A forced promotion may lack the newest
+            # revisions, so it must raise the revision (`bump`), or clients would see revision
+            # numbers reused.
             return old.has_copy and (is_planned or transition.bump > 0)
         return new.phase != pb.FOLLOWING or old.has_copy
 
@@ -434,8 +435,8 @@ class StandbyState:
         for lease in sorted(leases.ttls):
             self._set_lease(lease, leases.ttls[lease])
         for lease in leases.removed:
-            # Safety: revoke only a lease without keys. A standby deletes keys only when it copies
-            # the primary's delete events, or its revisions would differ from the primary's.
+            # Safety: revoke only a lease without keys. A standby must delete keys only by copying
+            # the primary's deletions, or its revisions would differ from the primary's.
             if lease in self._lessor and not self._lessor.get(lease).keys:
                 self._lessor.revoke(lease)
                 self._store_lease(lease)

@@ -155,12 +155,12 @@ class Engine:
         for name in (LATEST_TABLE, HISTORY_TABLE):
             families[name].add_compact_on_deletion_collector_factory(2000, 1000, 0)
         # Build no Bloom filters for the last level of the events table. A filter there speeds up
-        # only lookups of missing rows, and events are looked up only if they exist. The filters
-        # would just displace that level's index blocks from the block cache.
+        # only lookups of missing rows, and an event that is looked up nearly always exists. The
+        # filters would just displace that level's index blocks from the block cache.
         families[EVENTS_TABLE].set_optimize_filters_for_hits(True)
         # Overwriting keys in order creates level-0 files that do not overlap. RocksDB compacts each
-        # of them separately, and rewrites a whole level-1 file each time. Small level-1 files keep
-        # those rewrites cheap.
+        # of them separately, and rewrites a whole file of the level below each time. Small files in
+        # that level keep those rewrites cheap.
         families[LATEST_TABLE].set_target_file_size_base(_MIB)
         with _translated_errors(f"the database in {self.path} cannot be opened"):
             self._db = Rdict(str(self.path), options, families)
@@ -244,8 +244,9 @@ class Engine:
         # RocksDB is set to wait a day before it compacts a last-level file again. Turn that delay
         # off, or deleted rows that a running read can still see would take up space for that long.
         # The exception is a database that is still small, but whose quota is not (`is_small`
-        # describes the quota). Such a database is defragmented after every compaction of the
-        # keyspace, so it would otherwise lose the delay, which saves disk writes once it has grown.
+        # describes the quota). By default, such a database is defragmented after every compaction
+        # of the keyspace, so it would otherwise lose the delay, which saves disk writes once it has
+        # grown.
         if self._bottommost_delay_s and (self.is_small or self.disk_size() > SMALL_DATABASE_BYTES):
             # Setting an option makes RocksDB write a file, which may fail on a full disk.
             # Defragment anyway.
@@ -346,7 +347,7 @@ class Engine:
             self.size(),
             self._sum_property("rocksdb.estimate-live-data-size")
             # Add the level-0 files, because RocksDB's estimate omits those whose key range overlaps
-            # that of newer ones.
+            # that of a newer one, or of a file in a deeper level.
             + sum(map(_level0_bytes, self._counted_tables()))
             + self._sum_property("rocksdb.cur-size-all-mem-tables"),
         )

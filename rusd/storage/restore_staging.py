@@ -107,7 +107,7 @@ def staged_restore(data_dir: Path, wal: str) -> Iterator[StagedRestore]:
         # Safety: a WAL directory outside `member` is written in place, not staged. A member that is
         # still running could add its own segments to the restored WAL, so refuse to restore.
         if has_separate_wal and (is_in_use or is_path_claimed(Path(wal))):
-            # The data directory has been emptied. Mark it as an unfinished restore, so that the
+            # The data directory is empty. Mark it as an unfinished restore, so that the
             # member refuses to restart on it, instead of starting without data.
             make_directory(staging)
             raise RestoreError(
@@ -180,7 +180,7 @@ def reject_interrupted_restore(data_dir: Path) -> None:
     staging = data_dir / _STAGING_DIR
     # Safety: a pending restore is data that was restored while the member was running.
     # `adopt_pending_restore` renames it to `member` when a process starts. If one exists here, it
-    # was made after that, and the member is now restarting within the same process. Threads of the
+    # was made after that, and the member may be restarting within the same process. Threads of the
     # member's earlier run may still write into `member`, so only a new process may move the
     # restored data there.
     if exists(data_dir / PENDING_RESTORE_DIR):
@@ -203,10 +203,10 @@ def discard_interrupted_restore(data_dir: Path) -> None:
     """
     staging = data_dir / _STAGING_DIR
     if exists(staging):
-        # The cleanup is optional, so skip it if the restore ran as root and this user lacks access.
+        # Skip the cleanup if the restore ran as root and this user lacks access.
         with suppress(PermissionError), ExitStack() as locked:
             # Safety: take the lock that a running restore holds, and fail if there is one. If its
-            # files were deleted now, that restore would commit an incomplete data directory.
+            # files were deleted now, that restore could commit an incomplete data directory.
             locked.callback(os.close, lock_directory(staging))
             shutil.rmtree(staging, ignore_errors=True)
 

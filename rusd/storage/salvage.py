@@ -201,7 +201,7 @@ class SalvageReader:
                 self.errors.append(str(error))
                 is_in_gap = True
                 continue
-            # The preceding block was corrupt, so record the range of keys that it may have held.
+            # If the preceding block was corrupt, record the range of keys that it may have held.
             # That includes this intact block's first key, because the corrupt block may end with a
             # newer version of that key.
             if is_in_gap:

@@ -558,7 +558,7 @@ class Wal:
         sync_directory(self.directory)
         self._fd = os.open(self._segments[-1].path, os.O_WRONLY)
         # Any data after the last valid frame is from a write that a crash interrupted. Replace it
-        # with zeros, durably. Otherwise, after a second interrupted write, recovery would find the
+        # with zeros, durably. Otherwise, after a second interrupted write, recovery could find the
         # leftovers behind that frame, and report corruption.
         os.ftruncate(self._fd, self._offset)
         syscalls.allocate(self._fd, self._limits.segment_bytes)

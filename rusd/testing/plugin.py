@@ -115,8 +115,8 @@ def rusd_async_client(request: pytest.FixtureRequest) -> Iterator["AsyncClient"]
     runtime = client._transport.runtime
     assert isinstance(runtime, AsyncioRuntime)
     yield client
-    # Close the client only if its event loop still exists. If the loop has closed, the client's
-    # tasks were already cancelled.
+    # Close the client only if its event loop is still open. Runners such as `asyncio.run` cancel
+    # the client's tasks before they close the loop.
     if runtime.loop is not None and not runtime.loop.is_closed():
         runtime.loop.run_until_complete(client.close())
 

@@ -133,7 +133,7 @@ def _notify_address(directory: Path) -> str:
     """Returns a NOTIFY_SOCKET address for a member: an abstract name on Linux, and a path
     elsewhere.
     """
-    # Only Linux has `pidfd_open`, so this tests for Linux, which has abstract socket names.
+    # Only Linux has `pidfd_open`, so its presence implies Linux, which has abstract socket names.
     if hasattr(os, "pidfd_open"):
         return f"@rusd-testing-{os.getpid()}-{secrets.token_hex(8)}"
     path = directory / "notify"

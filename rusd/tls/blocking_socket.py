@@ -52,7 +52,7 @@ class TlsSocket:
         with self._lock:
             encrypted = memoryview(self._outgoing_bio.read())
         # Loop over `send`, so that the timeout applies to each call. `sendall` applies it to the
-        # whole transfer, and would time out on a slow link that still makes progress.
+        # whole buffer, and could time out on a slow link that still makes progress.
         while encrypted:
             encrypted = encrypted[self._socket.send(encrypted) :]
 

@@ -25,11 +25,10 @@ def server_context(
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     _set_versions_and_ciphers(context, settings)
-    # Disable session tickets. OpenSSL does not re-verify the certificate of a resumed session, so a
-    # client with a ticket could still connect after its certificate is no longer trusted. Without
-    # tickets, only TLS 1.2 sessions can be resumed, and only until a change to the certificate, key
-    # or CA files replaces this context. `PeerCertVerifier` checks the certificates of those resumed
-    # sessions too.
+    # Disable session tickets, because OpenSSL does not re-verify the certificate of a resumed
+    # session. Without tickets, only TLS 1.2 sessions can be resumed, and only until a change to the
+    # certificate, key or CA files replaces this context. `PeerCertVerifier` checks the certificates
+    # of those resumed sessions too.
     context.options |= ssl.OP_NO_TICKET | ssl.OP_CIPHER_SERVER_PREFERENCE
     context.num_tickets = 0
     if settings.endpoint == "client":
@@ -90,8 +89,9 @@ def _load_key_pair(
         if not allow_expired:
             raise
     try:
-        # For an encrypted key, OpenSSL would block on a password prompt at the terminal. The empty
-        # password makes loading fail instead.
+        # `check_key_pair` rejects an encrypted key, but the file may have changed since. For such a
+        # key, OpenSSL would block on a password prompt at the terminal. The empty password makes
+        # loading fail instead.
         context.load_cert_chain(cert_file, key_file, password=lambda: "")
     except (OSError, ValueError) as error:
         raise TlsError(f"{cert_file}, {key_file}: {error}") from None

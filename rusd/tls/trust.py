@@ -18,7 +18,6 @@ def client_ssl_context(ca_file: str, cert: str, key: str, *, verify: bool = True
     """Returns a client SSL context, for `wrap_socket` only. If `ca_file` is empty, it trusts the
     system's CAs. Raises OSError.
     """
-    # `ssl` is imported lazily, so that importing this module stays fast.
     import ssl
 
     from rusd.tls.host_names import describe_mismatch, is_valid_for
@@ -67,7 +66,8 @@ def http_connection(
 
     The arguments of `client_ssl_context` apply only to a secure URL. Raises OSError.
     """
-    # `http.client` is imported lazily, because it would slow down every start of the program.
+    # `http.client` is imported lazily, because it would slow down the start of the CLI commands
+    # that do not use it.
     from http.client import HTTPConnection, HTTPSConnection
 
     if not url.is_secure:

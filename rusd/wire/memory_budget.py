@@ -469,8 +469,9 @@ class MemoryBudget:
             waiter = self._waiters.peek()
             if not waiter.is_stale:
                 # Safety: stop at the first waiter whose reservation does not fit, because granting
-                # it would exceed the memory budget. Memory that small calls were granted out of
-                # order (`_overtaker_bytes`) has its own share of the budget, and is not counted.
+                # it would exceed the share of the budget for reservations in fair order. Memory
+                # that small calls were granted out of order (`_overtaker_bytes`) has its own share
+                # of the budget, and is not counted.
                 if self.used_bytes - self._overtaker_bytes > self._max_used_beside(waiter.size):
                     return
                 self._admit(waiter)
@@ -543,14 +544,15 @@ class MemoryBudget:
             allowed = self._max_used_beside(first.size)
             first.checks_as_first += 1
             if first.checks_as_first > _MAX_CHECKS_TO_DRAIN:
-                # The first reservation in the queue has waited for memory for longer than any
-                # client may take to read its responses. A stalled call may be holding the memory,
+                # The first reservation in the queue has waited for memory for longer than a prompt
+                # client takes to read its responses. A stalled call may be holding the memory,
                 # hidden by other traffic on its connection, so treat all connections as slow.
                 slow = self._holdings()
         if 0 < self.used_bytes - allowed <= self._total_bytes(not_reading):
             # Closing the connections whose clients leave responses unread can free enough memory.
-            # So close only those, until all waiting reservations fit. The other connections that
-            # transfer little are spared, because they may just be idle.
+            # So close only those, until the usage plus all waiting reservations is at most
+            # `max_reservation_bytes`. The other connections that transfer little are spared,
+            # because they may just be idle.
             wanted = self.used_bytes + sum(waiter.size for waiter in self._waiters_by_size)
             self._close_largest(not_reading, wanted - self.max_reservation_bytes, Limit.SLOW_CLIENT)
         else:

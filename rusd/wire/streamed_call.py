@@ -93,7 +93,8 @@ class StreamedCall:
         # The cancel callback refers back to this call, so drop it to break the reference cycle.
         self._on_cancel = None
         self._stop_waiting()
-        # If the transport has called `closed`, it sets the stream's status itself, for example
-        # DEADLINE_EXCEEDED. Finishing the stream here could replace that status.
+        # The caller of `closed` sets the stream's status itself. For example, the interceptor for
+        # require-leader streams calls `closed` and then finishes the stream with NO_LEADER.
+        # Finishing the stream here would replace that status.
         if not self._is_closed:
             self.stream.finish(status)

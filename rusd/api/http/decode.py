@@ -261,7 +261,7 @@ def _invalid_value_error(field: FieldDescriptor, json_value: object) -> BadJsonE
 
 
 # Each converter below takes a value that `json` has parsed, and returns it as the protobuf field's
-# type. It raises if the value is invalid for the field.
+# type. It raises if the value is invalid for the field, but returns None for an unknown enum name.
 
 _match_json_number: Final = re.compile(
     r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?"

@@ -189,7 +189,7 @@ class JsonGateway:
     ) -> None:
         exchange.listener = None
         if exchange.is_finished:
-            # The client disconnected while its request was being parsed, so start no call.
+            # The WebSocket handshake was rejected, or the client has disconnected. Start no call.
             return
         if body.error is not None:
             self._channel.dispatcher.stats.record_error(body.error, exchange.remote)

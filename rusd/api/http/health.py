@@ -130,8 +130,8 @@ class HealthChecks:
         if self._replica.divergence is not None and "CORRUPT" not in excluded:
             done(f"ALARM CORRUPT: {self._describe_conflict() or errors.DIVERGED.message}")
             return
-        # `?exclude=NOSPACE` also ignores a full WAL disk. kubeadm's liveness probe uses that
-        # parameter, and failing the probe would restart the member, which frees no disk space.
+        # `?exclude=NOSPACE` also ignores a full WAL disk. Before 1.31, kubeadm's liveness probe
+        # uses that parameter, and a failed probe restarts the member, which frees no disk space.
         if self._replica.disk_full_error is not None and "NOSPACE" not in excluded:
             done("NO ROOM FOR THE LOG")
         elif serializable:

@@ -118,7 +118,7 @@ def _describe_error(error: Exception, phase: str, target: str, secure: bool) -> 
         port_advice = "check that this is the client port (2379), not the peer port (2380)"
         if secure:
             # In TLS 1.3, the server rejects a client certificate only after the client's side of
-            # the handshake has succeeded. The client then sees just a closed connection.
+            # the handshake has succeeded. The client may then see just a closed connection.
             return (
                 "closed after the TLS handshake: is --cert missing, or not trusted by the member? "
                 f"Also {port_advice}"

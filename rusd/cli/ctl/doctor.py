@@ -111,8 +111,9 @@ def _fetch_members(client: CtlClient, user: str, password: str) -> MembersRespon
         try:
             client.authenticate(user, password)
         except CtlRequestError:
-            # Learners and diverged members reject logins even if authentication is disabled. So try
-            # without a login, and report the login's error only if that fails too.
+            # Diverged members, and learners that are not read replicas, reject logins even if
+            # authentication is disabled. So try without a login, and report the login's error only
+            # if that fails too.
             with suppress(CtlRequestError):
                 return client.call(MEMBERS_METHOD, MembersRequest())
             raise

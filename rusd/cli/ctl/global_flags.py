@@ -133,8 +133,8 @@ class GlobalFlags(NamedTuple):
             insecure_transport=self.insecure_transport,
             insecure_skip_tls_verify=self.insecure_skip_tls_verify,
             timeout=self.command_timeout,
-            # In etcdctl, 0 disables each of the next three timeouts. The client needs positive
-            # values, so it gets the command timeout or `FOREVER_S` instead.
+            # As in etcdctl, each of the next three flags may be 0. The client needs positive
+            # values, so it then gets the command timeout or `FOREVER_S` instead.
             dial_timeout=self.dial_timeout if self.dial_timeout > 0 else self.command_timeout,
             keepalive_time=self.keepalive_time if self.keepalive_time > 0 else FOREVER_S,
             keepalive_timeout=self.keepalive_timeout if self.keepalive_timeout > 0 else FOREVER_S,

@@ -160,7 +160,7 @@ def get(
         raise bad_arguments_error("print-value-only is only for `--write-out=simple`")
     printer = session.printer
     if at:
-        # These two modules are slow to import, and only --at needs them.
+        # Imported here because only --at needs these two modules.
         from rusd.cli.ctl.historical_get import keys_at
         from rusd.cli.ctl.time_spec import parse_time_spec
 

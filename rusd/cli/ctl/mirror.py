@@ -136,8 +136,8 @@ class _Mirror:
             request = rpc.RangeRequest(key=key, range_end=end, limit=_PAGE_SIZE, revision=revision)
             response = self._source.call(RANGE, request, FOREVER_S)
             revision = revision or response.header.revision
-            # Write the keys one by one. A transaction of many could exceed the destination's limits
-            # on request size or operations, which are unknown.
+            # Write the keys one by one. A transaction of many could exceed the destination's limit
+            # on request size, which is unknown.
             for each in response.kvs:
                 self._destination.call(PUT, self._put_request(each), FOREVER_S)
                 self._write_count += 1

@@ -298,7 +298,6 @@ _GO_JSON_ESCAPES: Final = str.maketrans(
 
 def encode_go_json(value: Any) -> str:
     """Encodes a value as Go's JSON encoder does, with a trailing newline."""
-    # Imported here because the default output format does not need it.
     import json
 
     text = json.dumps(value, ensure_ascii=False, separators=(",", ":"), default=_base64)

@@ -202,7 +202,7 @@ class Archiver:
         raw = self._replica.raw
         applied = self._context.keyspace.consistent_index.log_index
         if self._tasks and raw.commit == applied:
-            # This member has just applied the first entry of its term, so a quorum has just
+            # This member has just applied the first entry of its term, so a quorum has
             # confirmed it as the leader. It has also applied every other committed entry. Record
             # that it lacks no change that was committed before now.
             self._context.commit_times.confirm_up_to_date(self._now())
@@ -307,7 +307,7 @@ class Archiver:
         if not current.url and not is_complete and waited_s < _INITIAL_FLAGS_TIMEOUT_S:
             return
         # Of a learner's archive flags, only its encryption key counts. The others are ignored, so
-        # that a joining member cannot change the archive settings of its new cluster.
+        # that a joining member cannot change the other archive settings of its new cluster.
         known = [
             pb.Settings(key_id=each.key_id) if member in learners else each
             for member, each in flags.items()
@@ -378,8 +378,8 @@ class Archiver:
                 self._local_failure = ""
 
     def _role(self) -> tuple[pb.Settings, bool, int]:
-        # A standby does not write the archive until its copy is complete, because a partly seeded
-        # keyspace must never be restored.
+        # The leader of a standby runs `_lead` only while its copy is complete, because a partly
+        # seeded keyspace must never be restored.
         is_leading = self._replica.is_ready_leader and self._context.role.has_complete_copy
         return self.settings, is_leading, self._replica.raw.term if is_leading else 0
 
@@ -516,9 +516,9 @@ class Archiver:
     def _set_local_failure(self, error: ArchiveError | StoreError | None) -> None:
         reason = str(error or "")
         if reason and reason != self._local_failure:
-            # A failed request to the object store is only a warning, because the whole store may be
-            # down, which the leader reports too. Any other failure, such as a missing encryption
-            # key, is logged as an error.
+            # A failure to open or use the object store is only a warning, because the whole store
+            # may be down, which the leader reports too. Any other failure, such as a missing
+            # encryption key, is logged as an error.
             log = self._log.warn if isinstance(error, StoreError) else self._log.error
             log("this member cannot write the cluster's archive", reason=reason)
         self._local_failure = reason
@@ -624,8 +624,8 @@ class Archiver:
         for task in tasks:
             task.cancel()
         if self._client is not None:
-            # Close the store before awaiting the tasks. Threads that are blocked on the store would
-            # otherwise hold them up.
+            # Close the store before awaiting the tasks. That frees the threads that are blocked on
+            # the store, and a cancelled base backup needs a thread for its cleanup.
             self._client.close()
             self._client = None
         await asyncio.gather(*tasks, return_exceptions=True)

@@ -309,7 +309,7 @@ class Catalog:
             return None
         # `last` is the sequence number of the parent's last segment at the time when `timeline`
         # replaced the parent. An object with a higher number in its name does not prove that the
-        # parent has grown since, because anyone could have created it. Such objects are ignored
+        # parent has grown since, because anyone could have created it. Such segments are ignored
         # only if they were read and found invalid. Only the newest few objects are read to find
         # `parent.header`, the newest valid header, hence the limit on `later`.
         last = timeline.header.parent.superseded_at

@@ -108,8 +108,8 @@ class TimelineListing:
         """Why the timeline's objects cannot be listed or read; empty if they can."""
         if self.unreadable_directory:
             return f"this user may not read the directory {self.unreadable_directory}"
-        # A timeline never changes its format. If it has objects in the supported format, those in
-        # another format do not belong to it, and are ignored.
+        # A timeline never changes its format. If it has segments or manifests in the supported
+        # format, objects in another format do not belong to it, and are ignored.
         version = self.unsupported_format_version
         if not version or self.segments or self.manifests:
             return ""

@@ -379,7 +379,8 @@ class QueryServer:
             if event.revision <= (since.revision or _MAX_REVISION) and (
                 since.time_ms is None or 1000 * archived.time_of(event.revision) <= since.time_ms
             ):
-                # This event was the key's state at `since`, so older events are not needed.
+                # This event was the key's state at `since`, or its time is unknown. In both cases,
+                # omit the older events.
                 break
         return response
 
@@ -416,8 +417,8 @@ def main(url: str, key_file: str, timeline: str) -> None:
 def _clean_up_and_exit(directory: str) -> NoReturn:
     """Deletes `directory` and exits immediately, without waiting for downloads."""
     moved = f"{directory}-old"
-    # Rename the directory first, so that the download threads cannot create more files in it while
-    # it is being deleted.
+    # Rename the directory first, so that no more files can be created under its path while it is
+    # being deleted.
     os.rename(directory, moved)
     rmtree(moved, ignore_errors=True)
     os._exit(0)

@@ -514,7 +514,7 @@ def prepare_recovery(
         needs_lossy = accepts_data_loss and lossy is None
         # `fallbacks` has the earlier attempts whose segments ended before the target, at a gap or
         # at the end of a parent timeline. Skip a base backup from before the point where the last
-        # such attempt ended, because its replay would end there too. The exception is
+        # such attempt ended, because its replay would get no further. The exception is
         # `needs_lossy`: the caller accepts a restore that stops early and loses data, and no such
         # restore has been prepared yet.
         if fallbacks and not needs_lossy and not _is_after_gap(fallbacks[-1], base):

@@ -205,8 +205,8 @@ class SegmentWriter:
             try:
                 return await self._cut(is_forced, with_digest)
             except BaseException as error:
-                # The failed cut has consumed captured events, which are now lost. Close the writer,
-                # so that no later segment silently omits them.
+                # The failed cut may have consumed captured events, which are then lost. Close the
+                # writer, so that no later segment silently omits them.
                 self.close()
                 # Clear the traceback's frames. Their iterators pin RocksDB's files, and a task's
                 # traceback can stay in a reference cycle for days.

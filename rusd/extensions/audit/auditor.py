@@ -176,7 +176,7 @@ class Auditor:
     def _add_rejection(self, caller: bytes, targets: list[bytes], outcome: bytes) -> None:
         # Any client can cause rejected requests, even without an account, and could flood the audit
         # log. So log only as many of a request's targets (such as its keys) as fit into the size
-        # limit for one key and one range end.
+        # limit for one key and one range end, but at least one.
         sizes = accumulate(map(len, targets[:MAX_REJECTED_TARGETS]))
         count = max(1, sum(size <= 2 * MAX_FIELD_BYTES for size in sizes))
         if len(targets) > count:

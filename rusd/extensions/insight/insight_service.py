@@ -222,7 +222,7 @@ class InsightService:
                 _add_sample(sample, weight, (total, group, client, users[sample.user.encode()]))
                 continue
             # This sample is a watch event. Yield to the event loop before each one, because finding
-            # its watchers costs as much as notifying them did.
+            # its watchers visits every watched range that contains its key.
             yield None
             watchers = list(self._watch_service.hub.watchers_of(sample.key))
             attributed = list(islice(chain.from_iterable(watchers), _MAX_ATTRIBUTED_WATCHERS))

@@ -220,8 +220,9 @@ class EventFollower:
             if error.details != errors.COMPACTED:
                 raise
             raise _SeedRequiredError(f"the source has compacted revision {last.number}") from None
-        # `kv` is from the last event received. If that is a delete, the source must lack the key at
-        # that revision, unless a later event of the same revision has created it again.
+        # `kv` is from the last known event, which may not be the last of its revision. If that
+        # event is a delete, the source must lack the key at that revision, unless a later event of
+        # the same revision has created the key again.
         is_deleted = all(each.create_revision == last.number for each in found)
         # Safety: if the source was restored from a backup, it may have other data at the same
         # revision. Following it further would mix two histories, so raise a conflict.
@@ -253,8 +254,7 @@ class EventFollower:
         finally:
             for read in reads:
                 if not read.cancel() and not read.cancelled():
-                    # Retrieve the finished task's exception, or asyncio would log it as never
-                    # retrieved.
+                    # The task has already finished. Retrieve its exception, if any, and ignore it.
                     read.exception()
         return largest
 

@@ -211,7 +211,7 @@ class WriteRouter:
             return None
         if member.is_logged_in and not context.auth_version[1]:
             # This member had to log in to the source, but its own copy has auth disabled, so the
-            # source has just enabled auth. Read the source's new state, and return None to retry
+            # source may have just enabled auth. Read the source's state, and return None to retry
             # the write later, because its client has not been authenticated.
             await monitor.observe()
             return None

@@ -247,8 +247,8 @@ class RemoteMember:
             # Safety: UNIMPLEMENTED suggests that the server is etcd, but rusd with its standby
             # extension off responds the same way, and must not be taken for etcd. A promotion
             # raises an alarm on the source to stop its writes. Under that alarm, rusd would also
-            # reject the reads below, so this standby could no longer observe the source, and would
-            # never disarm the alarm.
+            # reject the linearizable read below, so this standby could no longer observe the
+            # source, and would never disarm the alarm.
             await self._require_etcd()
             self._may_be_rusd = False
         auth_version = None

@@ -76,9 +76,9 @@ async def _stage(context: StandbyContext, state: pb.State, source: Observation, 
         for first in range(0, len(leases), context.seed_limits.max_chunk_items):
             ttls = dict(leases[first : first + context.seed_limits.max_chunk_items])
             await stager.stage(pb.Chunk(leases=pb.Leases(ttls=ttls)))
-        # `deleted` has the local keys that the source has deleted. The source has compacted those
-        # deletes, so their true revisions are unknown. Record them at the next local revision,
-        # which is compacted anyway once the snapshot is installed.
+        # `deleted` has the local keys whose deletes the source has compacted, so the true revisions
+        # of those deletes are unknown. Record them at the next local revision, which is compacted
+        # anyway once the snapshot is installed.
         copied = keyspace.revision
         await stager.add_records(
             pb.Record(

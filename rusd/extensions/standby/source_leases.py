@@ -237,7 +237,7 @@ async def hold_inherited_leases(context: StandbyContext, monitor: RemoteMonitor)
                 for lease in (held[x] for x in due):
                     # Safety: the old etcd still renews leases after the promotion. A lease that is
                     # alive there must not expire here, or a second client could take a lock that
-                    # its owner believes it still has. So extend it by its TTL on etcd.
+                    # its owner believes it still has. So keep it for its remaining TTL on etcd.
                     if lease.id in found and found[lease.id].TTL >= 0:
                         lease.expires_at = max(lease.expires_at, now() + found[lease.id].TTL)
                     else:

@@ -33,7 +33,7 @@ async def _read_permissions(member: RemoteMember) -> tuple[list[User], list[Role
     async def read_role(name: str) -> Role:
         found = await member.call(methods.ROLE_GET, rpc.AuthRoleGetRequest(role=name))
         # For the root role, RoleGet reports an implicit permission that the source does not store.
-        # Leave it out, so that the copy equals the stored role.
+        # Leave it out, so that the copy does not store it either.
         return Role(name=name.encode(), keyPermission=() if name == ROOT else found.perm)
 
     users = (await member.call(methods.USER_LIST, rpc.AuthUserListRequest())).users
@@ -179,8 +179,8 @@ async def log_in_to_primary(
     store = context.applied.auth_store
     if (member := _source_for_logins(context, monitor)) is None:
         if store.is_root(store.identity(name)):
-            # The source cannot check the password, so root's is checked against the local copy: an
-            # operator must be able to promote a standby whose source is lost.
+            # The source cannot check the password, so for a user with the root role, the local copy
+            # decides: an operator must be able to promote a standby whose source is lost.
             return None
         raise ReadTimeoutError
     revision = _newest_revision(context, monitor)
@@ -207,10 +207,11 @@ def accepts_token(
         # Accept an older token for lease renewals, or a change to another user would cost this
         # client its locks.
         return True
-    # While the source is unreachable or no longer followed, accept root's outdated token, so that
-    # an operator can still promote this standby. The token cannot change the source's data, because
-    # this member then forwards no writes.
+    # While the source is unreachable or no longer followed, accept the outdated token of a user
+    # with the root role, so that an operator can still promote this standby. The token cannot
+    # change the source's data, because this member then forwards no writes.
     is_cut_off = _source_for_logins(context, monitor) is None
     # Safety: the password behind this outdated token may have been changed on the source since, so
-    # the token is accepted only for root, and only while this member cannot use the source.
+    # the token is accepted only for the root role, and only while this member cannot use the
+    # source.
     return is_cut_off and context.applied.auth_store.is_root(login)

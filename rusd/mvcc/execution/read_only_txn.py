@@ -129,7 +129,7 @@ class _TxnReader:
             self._range_count += 1
             self._remaining_bytes = txn.subtract_size(self._remaining_bytes, body)
             if self._reserve is not None:
-                # Reserve the body's size again, because the final join copies it into the response.
+                # Reserve memory for the copy of the body that the final join makes.
                 self._reserve(len(body))
             parts += txn.encode_response_op(kind, self._range_header, body)
 

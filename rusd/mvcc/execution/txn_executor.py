@@ -63,8 +63,8 @@ def apply_txn(keyspace: Keyspace, plan: TxnPlan) -> WriteOutcome:
     if size > rules.MAX_SMALL_TXN_SCANNED_BYTES:
         return _execute(keyspace, plan, is_large=True)
     # Safety: if the pending write batch has no room for this transaction's keys, write that batch
-    # first, to bound its memory. "Room" depends only on replicated data, because a replay after a
-    # crash must split the log entry into the same batches.
+    # first, to bound its memory. "Room" depends only on replicated data, because requests that are
+    # applied again after a rollback (see `_undo_request`) must fit into one batch again.
     if not keyspace.has_room_for(key_count):
         return in_next_batch(partial(apply_small_txn, keyspace, plan))
     size_as_keys = (

@@ -113,7 +113,7 @@ class Backend:
         try:
             self.state.write(new_batch(), self.no_wait_options)
         except Exception as error:
-            # rocksdict has no error classes, so only the message identifies a write stall.
+            # rocksdict raises a plain `Exception`, so only the message identifies a write stall.
             if str(error) == "Result incomplete: Write stall":
                 return True
             raise translate_error(error) from error
@@ -152,7 +152,7 @@ def require_from_snapshot(snapshot: Snapshot, key: bytes) -> bytes:
     try:
         value: bytes = snapshot[key]
     except Exception as error:
-        # rocksdict has no error classes, so only the message identifies a missing row.
+        # rocksdict raises a plain `Exception`, so only the message identifies a missing row.
         if str(error) == "key not found":
             raise CorruptBackendError(f"a table lacks the row {key.hex()}") from None
         raise translate_error(error) from error

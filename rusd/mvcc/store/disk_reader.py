@@ -165,7 +165,7 @@ class DiskReader:
         except RuntimeError:
             # No thread could be started, so stop prefetching for good: each retry would leave
             # another job in the pool's queue. Do not raise, because if the caller is applying a
-            # write, that write would fail on this member alone, and its data would diverge.
+            # write, that write could fail on this member alone, whose data would then diverge.
             batch.jobs.clear()
             self.stop()
 

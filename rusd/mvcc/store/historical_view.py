@@ -217,7 +217,7 @@ def _count_at(
     time_slice = TimeSlice(keyspace.now)
     # The two counting methods take turns, and each step yields its cost. `keys_lead` is how far
     # `by_keys` is ahead of its share of the work; it runs only while that is negative. The initial
-    # lead lets `by_events` go first.
+    # lead gives `by_events` a head start.
     keys_lead = _KEYS_TO_EVENTS_COST_RATIO * _FIRST_EVENTS_COST
     while True:
         try:
@@ -313,7 +313,7 @@ def _count_by_later_events(
                 first_key = key if first_key is None or key < first_key else first_key
         if position == last:
             return KnownCount(start, count, first_key or start)
-        # Make each step longer than the last, because every step pays for a new seek.
+        # Give each step a larger budget than the last, because every step pays for a new seek.
         max_cost += cost
         yield cost
 

@@ -71,8 +71,7 @@ def read_key_history(
     time_slice = TimeSlice(keyspace.now)
     for row, replaced_at in merge(newest, *replaced, deleted, reverse=True):
         main = REVISION_STRUCT.unpack(row)[0]
-        # Skip versions from `before_revision` on, which the caller did not ask for. Also skip rows
-        # that an unfinished large delete has written ahead of time, for a future revision.
+        # Skip versions from `before_revision` on, which the caller did not ask for.
         if main >= before_revision or replaced_at > current_revision:
             continue
         if replaced_at != _NOT_REPLACED and replaced_at <= compacted:

@@ -159,8 +159,8 @@ def compute_usage(
             continue
         encoded_block = get(tables.events, block.row)
         if encoded_block is None:
-            # This row, which listed the keys of a large delete, has been removed by a compaction
-            # since the scan began. Those keys' history no longer counts as usage.
+            # This row, which listed the keys of a large delete, has been removed by a compaction.
+            # Those keys' history no longer counts as usage.
             continue
         keys, metas = tombstone_blocks.decode_block(encoded_block)
         first = bisect_left(keys, grouping.prefix)

@@ -171,7 +171,7 @@ class CurrentView(ReadView):
         # The iterator sees the backend as of now, regardless of later writes.
         backend = keyspace_state.backend
         # `scan_values` can detect a truncated scan if it knows how many rows to expect. That number
-        # is unknown while puts are pending: `self.count` includes them, but the backend does not.
+        # is unknown while changes are pending: they are in `self.count`, but not in the backend.
         number = None if keyspace_state.pending.changed_keys else self.count
         start, end = self._live_bounds()
         latest = scan_values(backend.latest, start, end, number)

@@ -166,7 +166,7 @@ class KeyspaceRepair:
                 self._losses.append(f"key {quote_key(key)}: its value of revision {revision}")
         if self._has_lost_events or self._has_lost_metadata:
             self._drop_history()
-        # Delete the stored totals. They still count the lost keys, so verification would fail.
+        # Delete the stored totals. They may still count lost keys, which would fail verification.
         self._write(None, [(TOTALS_ROW, None)])
         return sum(1 for _ in scan(tables.latest, b"", None))
 

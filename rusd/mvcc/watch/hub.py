@@ -306,8 +306,8 @@ class WatchHub:
         stuck_before = self._now() - _DRAIN_TIMEOUT_S
         for sink, watchers in self._unsynced.items():
             # A stream whose buffer has drained below the high-water mark, but not to the low one,
-            # is no longer `congested` and yet has not called `on_writable`. It gets no events, so
-            # count it as congested, or compaction would wait for it.
+            # is no longer `congested` and yet has not called `on_writable`. Its unsynced watchers
+            # get no events, so count the stream as congested, or compaction would wait for them.
             is_congested = sink.congested or self._catch_up_queue.awaits_writable(sink)
             is_draining = self._congested_by_catch_up_at.get(sink, stuck_before) > stuck_before
             is_stuck = is_congested and not is_draining and not sink.awaits_memory
@@ -471,8 +471,8 @@ class WatchHub:
                 return
             delivery = self._deliver(batch, groups)
         else:
-            # The batch's events are not all in memory, so the cache of recent events would have a
-            # gap. Clear the cache, so that unsynced watchers read from the backend meanwhile.
+            # The batch's events are not all in memory, so they cannot be cached yet. Clear the
+            # cache of recent events. Unsynced watchers read from the backend meanwhile.
             self._event_history.clear()
             # Safety: `DISCARDED_CHANGES` stands for events that were dropped to save memory. All
             # watchers must become unsynced and read them from the backend, or they would miss them.
@@ -816,8 +816,9 @@ class WatchHub:
             if not watcher.sink.accepts(chunk):
                 return
             # As in etcd, a catch-up response's header has the revision being caught up to, so
-            # header revisions never decrease. No event is skipped because of that: a client that
-            # reconnects resumes after its last event, not after the header's revision.
+            # the header revisions of one watcher's event responses never decrease. No event is
+            # skipped because of that: a client that reconnects resumes after its last event, not
+            # after the header's revision.
             watcher.sink.deliver(watcher, chunk._replace(revision=self._dispatched_revision))
             self.events_delivered += chunk.event_count
             watcher.next_revision = chunk.revision + 1

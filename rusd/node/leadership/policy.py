@@ -85,8 +85,8 @@ _RULES: Final = {
     TransferReason.DISK_FULL: _Rule("has a full disk"),
     TransferReason.DISK_STALL: _Rule("has a stalled disk"),
     # In a standby cluster, a leader that cannot reach the source cluster yields only after 5 s. By
-    # then an election in the source is over, and if the source is down, the other voters have
-    # noticed that too, so no pointless transfer happens.
+    # then an election in the source is normally over, and if the source is down, the other voters
+    # have normally noticed that too. This avoids pointless transfers.
     TransferReason.STANDBY_SOURCE: _Rule("cannot reach the other cluster", 5.0),
     TransferReason.ARCHIVE_ACCESS: _Rule("cannot write the archive"),
     # A follower only reads from the backup archive, so a former leader cannot tell when its writes
@@ -94,8 +94,9 @@ _RULES: Final = {
     # hour. During the cool-down, this policy gives it the leadership back only for a different,
     # urgent reason.
     TransferReason.ARCHIVE_ERRORS: _Rule("cannot write the archive", min_cooldown_s=3600.0),
-    # The leader waits 6 s before it yields, which is longer than the peer transport needs to
-    # replace a stuck connection. A stall that reconnecting cures then causes no transfer.
+    # The leader waits 6 s before it yields, which is longer than the peer transport needs by
+    # default to replace a stuck connection. A stall that reconnecting cures then causes no
+    # transfer.
     TransferReason.STALLED_LINKS: _Rule("reaches fewer voters than another", 6.0, needs_trial=True),
     TransferReason.PRIORITY: _Rule("has a lower --leader-priority", 10.0, needs_trial=True),
     TransferReason.SLOW_LINKS: _Rule("has much slower links than another", 10.0, needs_trial=True),
@@ -421,7 +422,8 @@ class LeadershipPolicy:
             if reason is not None and not is_futile and (reason.is_urgent or not must_wait):
                 drawbacks = report.yielded_for == reason, report.is_lagging, fitness.rank
                 # In an urgent transfer the target may get no chance to catch up, and then only the
-                # longest log is sure to win the election. So prefer the highest match index.
+                # longest log is sure to win the election. So among candidates with the same reason
+                # and drawbacks, prefer the highest match index.
                 match = progress[member].match if reason.is_urgent else 0
                 choices.append((reason, drawbacks, -match, fitness.quorum_round_trip_s, member))
         best = min(choices, default=None)

@@ -197,8 +197,8 @@ class SnapshotReceiver:
         """
         run = partial(self._loop.run_in_executor, staging.thread)
         have = await run(staging.begin, manifest.files)
-        # Move the connection from the event loop to a worker thread. The sender is waiting for the
-        # HAVE frame and sends nothing, so the asyncio reader cannot swallow any of the data.
+        # From here on a worker thread reads the connection. The sender is waiting for the HAVE
+        # frame and sends nothing, so the asyncio reader cannot swallow any of the data.
         channel = SnapshotChannel.from_stream(writer, self._stall_timeout_s)
         try:
             writer.write(

@@ -245,7 +245,7 @@ class _RotatingFileSink(_FileSink):
     def __init__(self, path: str, rotation: RotationConfig) -> None:
         self._rotation = rotation
         os.makedirs(os.path.dirname(path) or ".", mode=0o755, exist_ok=True)
-        # As in etcd, only the owner may read a log file that is rotated.
+        # As in etcd, with rotation on, a new log file is readable only by its owner.
         super().__init__(path, 0o600)
         self._cleanup_lock = threading.Lock()
         self._cleanup_thread: threading.Thread | None = None

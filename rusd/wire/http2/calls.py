@@ -570,8 +570,8 @@ class CallTable:
         message = stream.reader.pop_message()
         if message is not None and stream.handler is not None:
             stream.messages_received += 1
-            # Count the first message towards the memory budget, because a server-streaming call
-            # keeps its request until the stream closes.
+            # Count the first message towards the memory budget, because a server-streaming call may
+            # keep its request until the stream closes.
             if stream.messages_received == 1:
                 self.inbound.retain(stream.id, len(message))
             self.invoke_handler(stream, stream.handler.message, message)
@@ -747,8 +747,7 @@ class CallTable:
             del self.backpressure.deferred_calls[stream_id]
             self.inbound.forget(stream_id)
             # The call was waiting for its turn to build a large response, and will now never be
-            # resumed. Do not record it as ABANDONED: only the service's response removes that
-            # record, and no response will come.
+            # resumed. Do not record it as ABANDONED, because its service is doing no work for it.
             return
         streams = self.streams
         self._calls[stream_id] = OpenCall(route, ABANDONED)

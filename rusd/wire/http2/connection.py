@@ -477,8 +477,8 @@ class Http2Connection:
         size = end - start
         if (
             handler is None
-            # Leave a stream's first message to `_handle_data`. A server-streaming call keeps that
-            # message, so it must count towards the memory budget, which this fast path skips.
+            # Leave a stream's first message to `_handle_data`. A server-streaming call may keep
+            # that message, so it must count towards the memory budget, which this fast path skips.
             or not stream.messages_received
             or stream.remote_closed
             or stream.reader.buffered_bytes

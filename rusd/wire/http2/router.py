@@ -121,8 +121,9 @@ class Router:
         if self._plain_http_method is not None and not (
             pseudo[b":method"] == b"POST" and _is_grpc(metadata.get(b"content-type", b""))
         ):
-            # A plain HTTP request gets no deadline here. Its handler enforces grpc-timeout, as over
-            # HTTP/1.1, because HTTP clients would ignore a DEADLINE_EXCEEDED in gRPC trailers.
+            # A plain HTTP request gets no deadline here. The JSON gateway enforces grpc-timeout
+            # itself, as over HTTP/1.1, because HTTP clients would ignore a DEADLINE_EXCEEDED in
+            # gRPC trailers.
             head = RequestHeaders(pseudo[b":path"], pseudo | metadata, None, content_length=length)
             return RouteResult(head, method=self._plain_http_method)
         timeout = metadata.pop(b"grpc-timeout", None)

@@ -145,7 +145,7 @@ class Stream(OpenCall):
         """
         # The send queue of a streaming call (`route.batch` is None) tracks the byte strings that it
         # shares with other streams, such as a watch event, so that the memory budget counts each
-        # only once. A unary response is built for one call, and needs no such tracking.
+        # only once. A unary response is usually built for one call, so it is not tracked.
         self.send_queue = SendQueue(calls.memory.shared_chunks if route.batch is None else None)
         self.final_status: bytes | None = None
         """The HPACK-encoded gRPC trailers to send once the call has finished, or None until then. A

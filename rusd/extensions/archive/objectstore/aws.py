@@ -185,7 +185,8 @@ class CredentialChain:
             if source is None:
                 session = Session()
                 # botocore uses these settings when it requests credentials from AWS STS. An empty
-                # `ca_bundle` would disable certificate verification, so True is passed instead.
+                # `ca_bundle` would be rejected, or would disable certificate verification in older
+                # botocore versions, so True is passed instead.
                 session.set_config_variable("region", self._settings.region)
                 session.set_config_variable("ca_bundle", self._settings.ca_bundle or True)
                 source = self._source = session.get_credentials()

@@ -285,8 +285,8 @@ class DirectoryStore:
             except FileExistsError:
                 raise ObjectExistsError(f"{self._root / name} already exists") from None
             except FileNotFoundError:
-                # A concurrent `delete` has just removed the parent directory because it was empty.
-                # The next attempt creates it again.
+                # A concurrent `delete` may just have removed the parent directory because it was
+                # empty. The next attempt creates it again.
                 if attempt == _PUBLISH_ATTEMPTS:
                     raise
 
@@ -335,5 +335,5 @@ def _move_if_absent(temporary: Path, directory: int, leaf: str) -> None:
     except FileNotFoundError:
         _rename(temporary, directory, leaf)
     else:
-        # Safety: the name is taken, and an archive object must never be overwritten.
+        # Safety: the name is taken, and `create` must never overwrite an object.
         raise FileExistsError

@@ -74,7 +74,7 @@ class GcsAzureStore:
         self._secrets = _check_environment(location.scheme)
         # obstore, the client library, cannot observe an upload's progress, so a slow upload looks
         # like a stalled one. Each request that sends data therefore gets a fixed time limit that
-        # allows for its data on a slow link.
+        # allows for a slow link. It is sized for one part, or for 4 MiB in `create`.
         upload_s = timeouts.response_s(_PART_BYTES)
         self._download_client = self._create_client(timeouts.stall_s, retry_s=0)
         self._put_client = self._create_client(timeouts.response_s(4 * CHUNK_BYTES), retry_s=0)
@@ -124,7 +124,8 @@ class GcsAzureStore:
                         return
                     yield chunk
                 if is_aborted:
-                    # Raising from the data source makes obstore delete the uploaded parts.
+                    # Raising from the data source makes obstore abort the upload. On GCS, that
+                    # deletes the uploaded parts.
                     raise StoreError("the upload was aborted")
 
         def upload() -> None:

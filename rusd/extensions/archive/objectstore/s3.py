@@ -223,8 +223,8 @@ class S3Store:
 
     def _create(self, key: str, data: bytes) -> None:
         exists = ObjectExistsError(f"s3://{self._location.bucket}/{key} already exists")
-        # HEAD normally fails, because the object does not exist. If it fails for another reason,
-        # the PUT below reports that.
+        # HEAD is normally rejected, because the object does not exist. If it is rejected for
+        # another reason, the PUT below is still tried, and reports its own errors.
         with suppress(S3RejectedError):
             self._http.call(BucketRequest("HEAD", key))
             # Safety: HEAD has found the object. Do not rely on If-None-Match: some stores ignore
