@@ -466,7 +466,7 @@ class Pipeline:
             client.fail(tag, errors.MALFORMED_REQUEST)
             return
         if (rejection := read.validate(request)) is not None:
-            # Unlike etcd, if a unary call's request and auth token are both invalid, report the
+            # If a unary call's request and auth token are both invalid, the error names the
             # token. Only Range needs this check, because its token is normally checked later, after
             # ReadIndex. Other unary reads had their token checked on arrival.
             is_unary = not isinstance(client, StreamedCall)
