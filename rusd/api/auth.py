@@ -231,7 +231,7 @@ class AuthService:
 
     def _has_room_for_login(self, remote: str, request_bytes: int) -> bool:
         # Always accept a connection's only login if it has an ordinary size, so that a flood on
-        # other connections locks nobody out.
+        # other connections cannot keep honest clients from logging in.
         if remote not in self._waiting_logins and request_bytes <= MAX_ANONYMOUS_REQUEST_BYTES:
             return True
         max_bytes = self._pipeline.memory.capacity_bytes // _LOGIN_BUDGET_DIVISOR

@@ -261,7 +261,7 @@ class Proposer:
             request = self._backlog.shed()
             if request is not newest and _is_periodic_checkpoint(request):
                 # Never reject a periodic lease checkpoint that was already accepted: the lessor
-                # would go on waiting for it, and would not checkpoint those leases again until the
+                # would keep waiting for it, and would not checkpoint those leases again until the
                 # leader changes. Put the checkpoint back, and reject the new request instead.
                 self._backlog.extend([request], request.arrived_at)
                 (request,) = self._backlog.remove(lambda each: each is newest)
@@ -687,7 +687,7 @@ class Proposer:
         self._move_to_backlog()
         if self._backlog.count and self._backlog.earliest_arrival < cutoff:
             # Periodic lease checkpoints, which log the leases' remaining TTLs, never time out in
-            # the queue. The lessor would go on counting a dropped one as pending, and would not
+            # the queue. The lessor would keep counting a dropped one as pending, and would not
             # checkpoint those leases again until the leader changes.
             expired = self._backlog.remove(
                 lambda each: each.arrived_at < cutoff and not _is_periodic_checkpoint(each)

@@ -311,7 +311,7 @@ class Replica:
     def receive(self, messages: Sequence[Message]) -> None:
         """Passes messages from peers to the Raft core and processes the result."""
         if self._unapplied_bytes > self._max_unapplied_bytes and self.is_backend_stalled:
-            # This member cannot apply, but the other members may go on committing, so unapplied
+            # This member cannot apply, but the other members may keep committing, so unapplied
             # entries would fill its memory. Drop the messages with entries: Raft tolerates loss.
             messages = [message for message in messages if not message.entries]
         step = self.raw.step

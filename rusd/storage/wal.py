@@ -771,7 +771,7 @@ def check_continuity(directory: Path, applied: int | None) -> None:
         raise CorruptWalError(segments[0].path, 0, reason)
     for previous, segment in pairwise(segments):
         # Safety: each segment's name has the previous segment's length and a checksum of its end
-        # (`link`). A mismatch reveals a damaged or missing segment, or files mixed from two copies
+        # (`link`). A mismatch reveals a corrupt or missing segment, or files mixed from two copies
         # of the member. Entries would then be applied to a state that they never followed.
         if _link_to(previous.path, int(segment.link[:8], 16)) != segment.link:
             reason = f"a segment does not continue the previous one ({advice})"

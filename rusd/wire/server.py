@@ -66,8 +66,8 @@ class Server:
         self.dispatcher.register([m for m in methods if isinstance(m, UnaryMethod)])
         streams = [m for m in methods if isinstance(m, StreamMethod)]
         self.in_process.register(streams)
-        # As in etcd, a client with TLS may also send plain (non-gRPC) HTTP requests over HTTP/2, so
-        # the TLS routers that serve HTTP get a method that passes those to the HTTP handler.
+        # As in etcd, a client with TLS may also send plain (non-gRPC) HTTP requests over HTTP/2.
+        # `plain` wraps the HTTP handler as a gRPC method, so that a router can dispatch to it.
         plain = plain_http_method(http)
         self.grpc_router = Router(self.dispatcher.batches, streams, limits)
         self.tls_routers = {

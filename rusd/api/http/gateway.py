@@ -491,8 +491,9 @@ class _UnaryResponder:
         if self._exchange.congested:
             # An HTTP/2 connection may build only a few large responses at once, and this call may
             # have one of those slots. Free it before waiting for the client, who may read this
-            # response only after another one that needs the slot. If it were freed any earlier,
-            # the connection would build all further responses before its send queue has filled.
+            # response only after another one that needs the slot. Keep the slot until now,
+            # because only a full send queue stops the connection from building further responses.
+            # They would otherwise all be in memory before the first one is queued.
             self._release_slot()
         else:
             self._chunks = None

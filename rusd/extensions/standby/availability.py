@@ -84,7 +84,7 @@ class Availability:
         if path.startswith(_ADMIN_METHODS):
             # Safety: reject admin calls until the standby has its first complete copy of the
             # source, because until then it has no users to authenticate. Anyone could add a member
-            # that gets the data later, or make this member send its password to another URL.
+            # that gets the data later.
             return None if self._role.state.has_copy else rejection_status
         if rejection_status is errors.STOPPED_FOLLOWING:
             # A standby that has stopped following can still serve serializable reads and be backed

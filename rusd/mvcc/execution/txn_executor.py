@@ -199,7 +199,7 @@ def _prepare_slow_operations(keyspace: Keyspace, branch: TxnBranch) -> Steps[Non
                 read = _limit_steps(read, history_steps)
             body = yield from responses.build_incrementally(read)
             finish = partial(bytes, body)
-            # Let the event loop run after each range read. A short read never yields by itself, so
+            # Let the event loop run after each range read. A short read never yields on its own, so
             # a transaction with thousands of them would block the loop.
             yield None
         if finish is not None:

@@ -213,8 +213,8 @@ class KeyspaceState:
         """
         encoded_kv = self.get_cached(key)
         if encoded_kv is None and (meta := self.index.get(key)) is not None:
-            # Read even a small value from the events table, although `latest` has a copy. The
-            # events table's SST files rarely overlap, so a lookup has fewer files to check.
+            # Read even a small value from the events table, although RocksDB's `latest` table has a
+            # copy. The events table's SST files rarely overlap, so a lookup checks fewer files.
             event = self.disk.get(self.backend.events, meta[:REVISION_BYTES])
             encoded_kv = self._read_copy(key, meta) if event is None else event[REVISION_BYTES:]
             self._cache_kv(key, encoded_kv)

@@ -99,7 +99,7 @@ class LinkMonitor:
 
     def fastest_round_trip_s(self, member: int) -> float:
         """Returns the shortest recent round-trip time to `member`, or 0 if it is not probed or has
-        answered fewer than `_SAMPLES` probes.
+        responded to fewer than `_SAMPLES` probes.
         """
         link = self._links.get(member)
         return 0.0 if link is None else min(link.round_trips_s)

@@ -398,7 +398,7 @@ async def test_waiting_login_counts_for_its_client_and_keeps_only_what_bcrypt_re
         assert (seen, memory.reserved_bytes) == ([(72, True)], 0)
 
 
-async def test_flood_of_logins_gets_a_share_of_the_memory_and_locks_nobody_out(
+async def test_flood_of_logins_gets_a_share_of_the_memory_and_admits_other_clients(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     hashing = asyncio.Event()
