@@ -312,6 +312,7 @@ async def test_gateway_stream_applies_backpressure_to_service() -> None:
     before = services.events.count("writable")
     assert exchange.listener is not None
     exchange.listener.writable()
+    await until(lambda: services.events.count("writable") > before, "the service may send")
     assert services.events.count("writable") == before + 1
 
 
