@@ -178,7 +178,7 @@ def free_space_family(directories: Mapping[str, str]) -> MetricFamily:
         "rusd_disk_free_bytes",
         "Free bytes on the file system of the data or WAL directory.",
         read,
-        # The label keeps the name "folder", because the DiskFullSoon alert's message uses it.
+        # Do not rename this label, because the DiskFullSoon alert's message uses it.
         ("folder",),
     )
 
