@@ -290,6 +290,10 @@ class SegmentWriter:
         keyspace = self._keyspace
         if keyspace.installed_snapshots != self._installed_snapshots:
             raise ArchiveError("a snapshot has replaced this member's data")
+        # Safety: a standby that is loading a snapshot of its source has a mix of old and new keys,
+        # leases and users. No segment may end here, or that mix would be the newest restore point.
+        if not self._context.role.has_complete_copy:
+            raise ArchiveError("the standby has not finished copying its source")
         position = position_of(self._context, keyspace.consistent_index.log_index)
         if position is None:
             raise ArchiveError("the archive has been turned off")

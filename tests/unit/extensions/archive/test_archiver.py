@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from rusd.pb import standby_pb2
 from rusd.pb.archive_pb2 import Settings, StatusRequest
 from rusd.pb.overview_pb2 import Archive
 from rusd.pb.rpc_pb2 import CompactionRequest
@@ -17,6 +18,7 @@ from tests.sim.network import SimulatedNetwork
 from tests.sim.testbed import client_url, initial_cluster, join_flag
 from tests.support.archive.harness import write_key_file
 from tests.support.archive.testbed import URL_FLAG, ArchiveTestbed
+from tests.support.extensions import standby_of
 
 
 def test_followers_report_the_leaders_status_until_they_lose_contact(bed: ArchiveTestbed) -> None:
@@ -194,6 +196,35 @@ def test_archiving_restarts_after_an_internal_error(bed: ArchiveTestbed) -> None
     bed.failing = ""
     assert round(bed.wait_for_event("LIST")) == bed.limits.max_backoff_s
     bed.wait_caught_up()
+
+
+def test_standby_that_stops_during_a_reseeding_archives_no_partial_copy(
+    bed: ArchiveTestbed,
+) -> None:
+    network = SimulatedNetwork(bed.world)
+    network.client_ports = bed.network.client_ports
+    (standby,) = bed.add_members(1, URL_FLAG, f"--standby-of={client_url('m2')}")
+    bed.restart(bed.add_machine("m2", initial_cluster(["m2"]), network=network))
+    standby.start()
+    bed.wait_for_event("m1 info the archive is up to date")
+    bed.crash("m2")
+    bed.sleep(1)
+    controller = standby_of(standby.opened)
+    chunk = standby_pb2.Chunk(leases={"ttls": {7: 60}}).SerializeToString()
+
+    async def install_first_chunk() -> None:
+        controller.stop()
+        context = controller.context
+        await context.transition(context.state(), standby_pb2.SEEDING)
+        for number in range(2):
+            await context.update(context.state(), stage={"number": number, "data": chunk})
+        await context.transition(context.state(), standby_pb2.INSTALLING)
+        await context.update(context.state(), install=0)
+
+    bed.execute(install_first_chunk(), standby)
+    bed.sleep(1)
+    assert bed.drain(standby) == ["the standby has not finished copying its source"]
+    assert bed.segments()[-1].header.summary.leases == 0
 
 
 def test_stopping_follower_uploads_only_what_no_leader_will(bed: ArchiveTestbed) -> None:
