@@ -99,8 +99,8 @@ class ConflictVerdict(Enum):
     this process.
     """
     PEER_BLOCKED = auto()
-    """There is no leader, and another member is waiting to start, has stopped, or needs an
-    operator.
+    """There is no leader, and another member has stopped, needs an operator, or is waiting to start
+    while the running voters are not a quorum.
     """
     STOP = auto()
     """This member must stop serving: its Raft log diverges from its peers', and its side has no
@@ -133,7 +133,9 @@ def assess_conflict(view: ClusterView) -> ConflictVerdict:
         _serves_without_local_member(view, reply) for reply in view.probe_results
     ):
         return ConflictVerdict.UNLISTED
-    is_peer_waiting = any(
+    # A quorum of running voters can elect a leader without a waiting peer. If they do not, the
+    # cause is their links or disks, and blaming the peer would send the operator the wrong way.
+    is_peer_waiting = not _has_live_quorum(view) and any(
         reply.phase not in (None, pb.RUNNING) and not _is_new_learner(view, reply)
         for reply in view.probe_results
     )

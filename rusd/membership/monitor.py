@@ -136,10 +136,7 @@ class HistoryMonitor:
         """The registered URLs that `_actual_urls` last looked up in DNS, and its result."""
         self._had_leader_at = self._loop.time()
         self._unblocked_at = self._had_leader_at
-        """The event loop time at which the verdict was last not PEER_BLOCKED, or an election was in
-        progress.
-        """
-        self._term = replica.raw.term
+        """The event loop time at which the verdict was last not PEER_BLOCKED."""
         self._compared_incarnation = replica.raw.commit_position().incarnation
         """The Raft log's incarnation ID (which changes with each bootstrap or restore) when all
         connected peers were last compared with it. If it has changed since, they are probed again,
@@ -308,7 +305,7 @@ class HistoryMonitor:
         divergence = self._replica.divergence
         is_conflict = divergence is not None and not divergence.is_loss
         verdict = ConflictVerdict.STOP if is_conflict else conflicts.assess_conflict(view)
-        verdict = self._allow_for_election(verdict)
+        verdict = self._delay_peer_blocked(verdict)
         # A member that missed its own removal normally learns of it when two peers reject its
         # connections. After a scale-down, fewer than two of the peers that it knows may be left. So
         # it also rejoins if the probes show that the cluster has removed and replaced it.
@@ -348,17 +345,12 @@ class HistoryMonitor:
         ):
             self._serve_conflict_command(view)
 
-    def _allow_for_election(self, verdict: ConflictVerdict) -> ConflictVerdict:
-        """Returns `verdict`, but delays PEER_BLOCKED until the other members have had time to elect
-        a leader without the waiting peer.
-
-        With pre-vote, a new term shows that a quorum is voting, however slowly, and restarts the
-        delay.
+    def _delay_peer_blocked(self, verdict: ConflictVerdict) -> ConflictVerdict:
+        """Returns `verdict`, but delays PEER_BLOCKED until it has lasted for a while, because a
+        peer that merely restarts also waits briefly.
         """
         now = self._loop.time()
-        is_electing = self._config.pre_vote and self._term != self._replica.raw.term
-        self._term = self._replica.raw.term
-        if verdict is not ConflictVerdict.PEER_BLOCKED or is_electing:
+        if verdict is not ConflictVerdict.PEER_BLOCKED:
             self._unblocked_at = now
         is_recent = now - self._unblocked_at < conflicts.MEMBERSHIP_LAG_S
         if verdict is ConflictVerdict.PEER_BLOCKED and is_recent:

@@ -249,14 +249,17 @@ def test_resolution_invites_a_member_for_an_hour_without_auto_rejoin(bed: Script
     bed.wait_for(lambda: len(process.opened.storage.membership.voters) == 2, "m2 is a voter again")
 
 
-def test_waiting_peer_is_not_blamed_while_a_quorum_is_voting(bed: ScriptedTestbed) -> None:
-    leader, follower, _ = bed.start_cluster(3)
+def test_waiting_peer_is_not_blamed_while_a_quorum_is_running(bed: ScriptedTestbed) -> None:
+    leader, follower, other = bed.start_cluster(3)
     bed.script_peer(leader.name, phase=pb.RESTORED)
     bed.crash(leader.name)
     for kind in (MessageKind.VOTE_REPLY, MessageKind.PRE_VOTE):
-        assert not bed.logged("there is no leader, and")
         bed.network.withheld[kind] = []
         bed.sleep(12)
+    bed.crash(other.name)
+    bed.sleep(3)
+    assert not bed.logged("there is no leader, and")
+    bed.sleep(5)
     assert follower.opened.jobs.history_monitor.conflict_verdict.name == "PEER_BLOCKED"
 
 
