@@ -8,7 +8,7 @@ learner that can never start.
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from rusd.client.errors import StatusError
+from rusd.client.errors import AUTH_NOT_ENABLED, StatusError
 from rusd.pb import rpc_pb2 as rpc
 
 if TYPE_CHECKING:
@@ -66,9 +66,8 @@ def _authenticate(connection: "SingleConnection", name: str, password: str) -> T
     try:
         body = connection.call("/etcdserverpb.Auth/Authenticate", request, _CALL_TIMEOUT_S)
     except StatusError as error:
-        if error.code == "FAILED_PRECONDITION":
-            # This code normally means that authentication is not enabled, so calls need no token.
-            # A learner also rejects a login with this code.
+        # The code alone does not identify this error: a learner rejects a login with the same one.
+        if error.details == AUTH_NOT_ENABLED:
             return ()
         raise
     return (("token", rpc.AuthenticateResponse.FromString(body).token),)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from cluster.tls.authority import CertificateAuthority
-from rusd.client.errors import StatusError
+from rusd.client.errors import AUTH_NOT_ENABLED, NOT_FOR_LEARNER, StatusError
 from rusd.client.options import Options
 from rusd.config import ConfigError, load
 from rusd.membership.decision import Join, Refuse, Wait
@@ -25,6 +25,7 @@ from tests.unit.membership.test_decision import (
     url,
 )
 
+AT_LEARNER = StatusError("FAILED_PRECONDITION", NOT_FOR_LEARNER)
 DENIED = StatusError("PERMISSION_DENIED", "denied")
 UNHEALTHY = StatusError("UNAVAILABLE", "unhealthy")
 
@@ -61,7 +62,7 @@ async def test_join_logs_in_and_adds_a_learner_at_the_first_reachable_voter(
     request = rpc.MemberAddRequest(peerURLs=[url(3)], isLearner=True).SerializeToString()
     metadata = {"token": "t", "rusd-joins": "true"}
     assert server.calls["MemberAdd"] == ("http://127.0.0.1:23001", request, metadata)
-    server.responses["Authenticate"] = StatusError("FAILED_PRECONDITION", "it is not enabled")
+    server.responses["Authenticate"] = StatusError("FAILED_PRECONDITION", AUTH_NOT_ENABLED)
     assert isinstance(await join(server, **settings), Join)
 
 
@@ -72,6 +73,7 @@ async def test_join_logs_in_and_adds_a_learner_at_the_first_reachable_voter(
         ({"MemberAdd": OSError("reset")}, Wait, ":23002: reset"),
         ({"MemberAdd": rpc.MemberAddResponse()}, Wait, "http://down:1: timeout"),
         ({"Members": DENIED}, Refuse, "denied. With authentication, joining needs the root role"),
+        ({"Authenticate": AT_LEARNER, "Members": DENIED}, Wait, "not supported for learner"),
         ({"Authenticate": DENIED}, Refuse, "needs the root role"),
         ({"Members": StatusError("UNIMPLEMENTED", "")}, Refuse, "is etcd"),
         ({"Members": StatusError("UNIMPLEMENTED", ""), "Authenticate": DENIED}, Refuse, "is etcd"),
