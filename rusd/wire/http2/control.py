@@ -192,7 +192,9 @@ class ControlFrameHandler:
     def _handle_goaway(self, payload: bytes) -> None:
         if len(payload) < 8:
             raise Http2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "invalid GOAWAY length")
-        self._streams.max_accepted_stream_id = self._streams.last_stream_id
+        streams = self._streams
+        # The limit must never rise, because the client may have retried the streams above it.
+        streams.max_accepted_stream_id = min(streams.max_accepted_stream_id, streams.last_stream_id)
         # An empty write schedules a flush, which closes the connection if no call is open.
         self._outbound.write(size=0)
 

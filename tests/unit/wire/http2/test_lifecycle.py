@@ -136,6 +136,7 @@ async def test_connection_closes_after_goaway_once_its_calls_have_finished(
         assert "HEADERS 3 200" in await client.send(headers(3, "", (":method", "GET"), flags=5))
         assert await client.send(encode_frame(6, 1, 0, b"rusdbye!") * 2) == ["GOAWAY 3 NO_ERROR"]
     await client.send(call(5, "Echo"))  # too late
+    await client.send(encode_frame(7, 0, 0, bytes(8)))  # a further GOAWAY does not accept it either
     client.calls.reply(1, b"")
     assert await client.read() == [*response(1, 5), "GOAWAY 3 NO_ERROR"]
     client.connection.drain()
