@@ -41,6 +41,8 @@ it.
 
 _MAX_JOINED_BYTES: Final = 8 << 20
 """A longer response is written to one growing buffer. Joining it would need twice the memory."""
+_MAX_PREALLOCATED_BYTES: Final = 32 << 20
+"""The largest initial size of that buffer. Zeroing it cannot yield, and takes some milliseconds."""
 _FIRST_RESERVATION_BYTES: Final = 16 << 10
 """How much of a response is read before its size is extrapolated and reserved."""
 
@@ -69,10 +71,14 @@ class ResponseBuffer(ReadMemory):
         """The keys before the range that count too, because a RangeStream has sent them."""
         self.spool: BytesIO | None = None
 
-    def move(self, parts: list[bytes]) -> BytesIO:
-        """Appends `parts` to the response, and empties the list."""
+    def move(self, parts: list[bytes], expected_bytes: int = 0) -> BytesIO:
+        """Appends `parts` to the response, and empties the list. `expected_bytes` is an estimate
+        of the whole response's size.
+        """
         if self.spool is None:
-            self.spool = BytesIO()
+            # Allocate the buffer at once. Concurrent buffers that grow are moved again and again,
+            # and the blocks that they leave stay resident: 70 MiB for five responses of 20 MB.
+            self.spool = BytesIO(bytes(min(expected_bytes, _MAX_PREALLOCATED_BYTES)))
             self.spool.write(self._header)
         self.spool.writelines(parts)
         parts.clear()
@@ -81,9 +87,11 @@ class ResponseBuffer(ReadMemory):
     def finish(self, parts: list[bytes]) -> bytes:
         """Returns the response that ends with `parts`."""
         if self.spool is not None:
+            spool = self.move(parts)
+            spool.truncate()
             # `getvalue` returns the buffer without copying it, so the response is in memory only
             # once.
-            return self.move(parts).getvalue()
+            return spool.getvalue()
         parts.insert(0, self._header)
         response = b"".join(parts)
         if self.send is None:
@@ -266,7 +274,7 @@ def _collect_kvs(
     while True:
         if size + (moved + len(collected)) * _PART_BYTES > _MAX_JOINED_BYTES:
             moved += len(collected)
-            buffer.move(collected)
+            buffer.move(collected, expected)
         before = len(collected)
         is_passing_over = False
         step_end = min(size + _BYTES_PER_STEP, expected)
