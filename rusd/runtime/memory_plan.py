@@ -29,6 +29,11 @@ class MemoryPlan:
     value_cache_bytes: int
     block_cache_bytes: int
 
+    @property
+    def nearly_full_bytes(self) -> int:
+        """The resident memory above which the process is about to exceed `total_bytes`."""
+        return self.total_bytes - self.min_share_bytes
+
     def watcher_bytes(self, stored_bytes: int) -> int:
         """Returns the memory for watchers, beside a key index and leases of `stored_bytes`."""
         return max(self.min_share_bytes, self.pool_bytes - stored_bytes - self.min_share_bytes)

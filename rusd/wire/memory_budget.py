@@ -22,7 +22,8 @@ As the budget fills up, these measures apply:
    in fair order ignores the overtakers' memory, so small calls cannot starve a large one either.
 3. If slow clients hold the memory that a waiter needs, their connections are closed, largest first.
 4. Above 5/4, which only allocations that cannot wait can cause, the largest connections are closed,
-   even if they are not slow.
+   even if they are not slow. If the process is close to its memory limit, this begins as soon as
+   the budget is exceeded.
 
 For example, with a budget of 256 MiB, memory is tight above 128 MiB, reservations in fair order
 fill up to 208 MiB, the headroom is 32 MiB, and any connection may be closed above 320 MiB:
@@ -42,7 +43,8 @@ from heapq import heapify, heappop, heappush
 from typing import Final, Protocol
 
 from rusd.runtime.fair_queue import FairQueue, Flow
-from rusd.runtime.syscalls import trim_heap
+from rusd.runtime.memory_plan import plan_memory
+from rusd.runtime.syscalls import resident_bytes, trim_heap
 from rusd.wire.refusals import Limit, Refusals
 from rusd.wire.shared_chunks import SharedChunks
 
@@ -455,6 +457,10 @@ class MemoryBudget:
         self._is_recheck_scheduled = False
         self._measure()
         excess = self.used_bytes - _sixteenths(self._granted_bytes, _CLOSE_ANY_SIXTEENTHS)
+        if self.is_exhausted and resident_bytes() > plan_memory().nearly_full_bytes:
+            # The margin above the capacity is not available: on a small member, the interpreter,
+            # the Raft log and the memtables can take more memory than the plan leaves for them.
+            excess = self.used_bytes - self._granted_bytes
         if excess > 0:
             self._close_largest(self._holdings(), excess, Limit.MEMORY)
         self._admit_in_order()

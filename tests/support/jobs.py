@@ -199,7 +199,8 @@ SOAK: Final = {
         checks="the parsers of network input and of files, guided by coverage",
     ),
     "fuzz/memory": Job(
-        "python -m pytest -n0 tests/fuzz/test_memory_bound.py --seed $SEED",
+        "python -m pytest -n0 tests/fuzz/test_memory_bound.py --seed $SEED"
+        " --seed 1799099617",  # fragments the heap, and fills the budget with unreserved writes
         checks="a member's memory limit, under random floods of requests",
     ),
     **{

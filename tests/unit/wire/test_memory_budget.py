@@ -10,6 +10,7 @@ from dataclasses import dataclass
 import hpack
 import pytest
 
+from rusd.runtime.memory_plan import plan_memory
 from rusd.wire.http2 import frames
 from rusd.wire.limits import MIB, ServerLimits
 from rusd.wire.memory_budget import MemoryBudget, MemoryUnavailableError, Reservation
@@ -371,6 +372,25 @@ async def test_work_waits_before_the_budget_closes_the_largest_connection(
     budget.check_slow_clients()
     await asyncio.sleep(1)
     assert (waiter.size_bytes, budget.is_exhausted) == (40 * MIB, False)
+
+
+@pytest.mark.parametrize(
+    ("used_mib", "is_nearly_full", "is_closed"),
+    [(100, True, False), (101, True, True), (101, False, False)],
+)
+@in_virtual_time
+async def test_budget_may_not_be_exceeded_close_to_the_memory_limit(
+    monkeypatch: pytest.MonkeyPatch, used_mib: int, is_nearly_full: bool, is_closed: bool
+) -> None:
+    resident_bytes = plan_memory().nearly_full_bytes + is_nearly_full
+    monkeypatch.setattr("rusd.wire.memory_budget.resident_bytes", lambda: resident_bytes)
+    budget = new_budget()
+    small, large = Consumer("small", MIB), Consumer("large", (used_mib - 1) * MIB)
+    budget.connections = small, large
+    budget.record_buffered(used_mib * MIB)
+    waiting(budget, "a", 40 * MIB)
+    await asyncio.sleep(1)
+    assert (small.buffered_bytes, large.buffered_bytes == 0) == (MIB, is_closed)
 
 
 @pytest.mark.parametrize(
