@@ -217,6 +217,7 @@ class Scaler:
         """
         deadline = self._now() + timeout_s
         was_reached = False
+        has_matched = False
         last_reason = ""
         try:
             while True:
@@ -225,7 +226,14 @@ class Scaler:
                     was_reached = True
                     step = next_scaling_step(state, voters, read_replicas)
                     if step is None:
-                        return
+                        if has_matched:
+                            return
+                        # An earlier run that was killed may have sent a change that has yet to
+                        # commit. Check again after a pause, or that change would outlive a
+                        # rollback.
+                        has_matched = True
+                        self._sleep(_RETRY_INTERVAL_S)
+                        continue
                     if self._now() >= deadline:
                         raise ScalingError(last_reason or "timed out")
                     self._apply(step, state, voters)

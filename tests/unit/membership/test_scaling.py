@@ -198,3 +198,21 @@ def test_only_unstarted_learners_limit_a_scale_up() -> None:
     assert next_scaling_step(cluster([0], *unstarted), PodSet(_URL, 4)) is None
     state = cluster([0], member(1, is_learner=True), Member(peerURLs=[_URL.format(2)]))
     assert next_scaling_step(state, PodSet(_URL, 5)) == AddLearner(_URL.format(3))
+
+
+def test_scaler_reverses_a_late_change_of_a_killed_run() -> None:
+    listing = rpc.MemberListResponse(header={"member_id": 100}, members=[member(0)])
+    server = ScriptedServer({"MemberList": listing})
+    reports: list[str] = []
+
+    def commit_late_change(_seconds: float) -> None:
+        listing.members.append(member(1, is_learner=True))
+
+    def record_removal(report: str) -> None:
+        reports.append(report)
+        del listing.members[1:]
+
+    endpoints = ["http://service:1"]
+    scaler = Scaler(endpoints, server.connect, ("", ""), float, commit_late_change, record_removal)
+    scaler.run(PodSet(_URL, 1), None, 3)
+    assert reports == ["Removed db-1 (member 65)"]
