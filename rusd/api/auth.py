@@ -58,10 +58,6 @@ _LOGIN_BUDGET_DIVISOR: Final = 16
 """Once the waiting logins hold this fraction of the memory budget, a connection may have only one.
 They leave at bcrypt's rate, so a flood would otherwise block large calls for as long as it lasts.
 """
-_LOGIN_CHECK_INTERVAL_S: Final = 5.0
-"""Each time a login has waited this long, it fails if other calls are waiting for memory. Its
-connection may hold far more for it than its message's size, such as padding or large headers.
-"""
 
 
 class AuthService:
@@ -86,7 +82,6 @@ class AuthService:
         self._hasher = hasher
         self._log = log
         self._tasks = BackgroundTasks()
-        self._login_timers: dict[asyncio.Task[None], asyncio.TimerHandle] = {}
         self._waiting_login_bytes = 0
         self._waiting_logins: Counter[str] = Counter()
         """The number of unfinished logins, by their connection's address and port."""
@@ -229,7 +224,7 @@ class AuthService:
                 return
             task = self._tasks.start(run(client, tag, request))
             if is_login:
-                self._track_login(task, client, tag, len(message))
+                self._track_login(task, client.remote, len(message))
             cancel_with_call(task, client, tag)
 
         return each_request(parse, handle)
@@ -242,37 +237,19 @@ class AuthService:
         max_bytes = self._pipeline.memory.capacity_bytes // _LOGIN_BUDGET_DIVISOR
         return self._waiting_login_bytes < max_bytes
 
-    def _track_login(
-        self, task: "asyncio.Task[None]", caller: Responder, tag: int, request_bytes: int
-    ) -> None:
-        """Counts a login as waiting until its task has ended, and fails it if it waits long while
-        memory is scarce.
-        """
-        remote = caller.remote
+    def _track_login(self, task: "asyncio.Task[None]", remote: str, request_bytes: int) -> None:
+        """Counts a login as waiting until its task has ended."""
         size_bytes = _HASHING_CALL_BYTES + request_bytes
         self._waiting_login_bytes += size_bytes
         self._waiting_logins[remote] += 1
-        self._login_timers[task] = self._schedule_login_check(task, caller, tag)
 
-        def forget(ended: "asyncio.Task[None]") -> None:
-            self._login_timers.pop(ended).cancel()
+        def forget(_: "asyncio.Task[None]") -> None:
             self._waiting_login_bytes -= size_bytes
             self._waiting_logins[remote] -= 1
             if not self._waiting_logins[remote]:
                 del self._waiting_logins[remote]
 
         task.add_done_callback(forget)
-
-    def _schedule_login_check(
-        self, task: "asyncio.Task[None]", caller: Responder, tag: int
-    ) -> asyncio.TimerHandle:
-        def check() -> None:
-            if not self._pipeline.memory.waiting_count:
-                self._login_timers[task] = self._schedule_login_check(task, caller, tag)
-            elif task.cancel():
-                caller.fail(tag, errors.TOO_MANY_LOGINS)
-
-        return task.get_loop().call_later(_LOGIN_CHECK_INTERVAL_S, check)
 
     async def _user_add(self, caller: Responder, tag: int, request: rpc.AuthUserAddRequest) -> None:
         request.hashedPassword = ""

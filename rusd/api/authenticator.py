@@ -163,6 +163,10 @@ class Authenticator:
         """Called with the arguments of `report_denial`."""
         self.on_stream_admitted: list[Callable[[str, ServerStream], None]] = []
         """Called with a stream's method path and the stream, before its service sees it."""
+        self.authenticated_peers: set[str] = set()
+        """The address and port of each connection that has made a call with valid credentials. The
+        memory budget favours these connections, and removes those that have closed.
+        """
         self._access_by_path: Mapping[str, Access] = {}
         store.on_change.append(self._token_cache.clear)
 
@@ -342,8 +346,12 @@ class Authenticator:
         log entry that issued the token.
         """
         if (token := _token_of(head)) is None:
-            return self._identify_certificate(connection, head.metadata)
-        return self._identify_token(token, head.path)
+            identity = self._identify_certificate(connection, head.metadata)
+        else:
+            identity = self._identify_token(token, head.path)
+        if identity is not None:
+            self.authenticated_peers.add(connection.remote)
+        return identity
 
     def _identify_token(self, token: bytes, path: bytes) -> AuthIdentity:
         now = self._now()

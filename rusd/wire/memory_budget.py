@@ -21,6 +21,7 @@ As the budget fills up, these measures apply:
    to which the smallest waiters are admitted out of order. Those are called *overtakers*. Admission
    in fair order ignores the overtakers' memory, so small calls cannot starve a large one either.
 3. If slow clients hold the memory that a waiter needs, their connections are closed, largest first.
+   While auth is enabled, clients that have not logged in may keep only 1/8, however fast they are.
 4. Above 5/4, which only allocations that cannot wait can cause, the largest connections are closed,
    even if they are not slow. If the process is close to its memory limit, this begins as soon as
    the budget is exceeded.
@@ -137,6 +138,12 @@ class MemoryConsumer(Protocol):
     @property
     def peer(self) -> str:
         """The client's address, which is the connection's key in a `Flow`."""
+
+    @property
+    def has_unidentified_upload(self) -> bool:
+        """Whether the client is sending a request that may be large, and whose credentials will be
+        checked only when it is complete.
+        """
 
     def abort(self) -> None:
         """Closes the connection immediately and frees its buffers."""
@@ -333,6 +340,9 @@ class MemoryBudget:
         self.refusals = refusals
         self._loop = asyncio.get_running_loop()
         self.connections: Collection[MemoryConsumer] = ()
+        self.is_auth_enabled: Callable[[], bool] = lambda: False
+        self.authenticated_peers: set[str] = set()
+        """The `peer` of each connection that has made a call with valid credentials."""
         self.shared_chunks = SharedChunks()
         self.client_paced: set[Reservation] = set()
         self.reserved_bytes = 0
@@ -519,6 +529,10 @@ class MemoryBudget:
         self._waiters.remove(lambda waiter: waiter.is_stale)
         self._waiters_by_size = [each for each in self._waiters_by_size if not each.is_stale]
         heapify(self._waiters_by_size)
+        if self.authenticated_peers:
+            self.authenticated_peers.intersection_update([each.peer for each in self.connections])
+        if self.waiting_count and self.is_auth_enabled():
+            self._close_unauthenticated()
         previous = self._progress
         self._progress = {}
         if self.used_bytes <= _sixteenths(self.capacity_bytes, _BASELINE_SIXTEENTHS):
@@ -563,6 +577,20 @@ class MemoryBudget:
             self._close_largest(not_reading, wanted - self.max_reservation_bytes, Limit.SLOW_CLIENT)
         else:
             self._close_largest(slow, self._total_bytes(slow) - allowed, Limit.SLOW_CLIENT)
+
+    def _close_unauthenticated(self) -> None:
+        """Closes the largest connections that have never had a user, until the rest are within the
+        baseline. Such a client could avoid the slow-client check by sending or reconnecting all the
+        time, and so block every large call for as long as it liked.
+        """
+        holdings = [
+            (held, each)
+            for held, each in self._holdings()
+            if each.peer not in self.authenticated_peers and not each.has_unidentified_upload
+        ]
+        allowed = _sixteenths(self.capacity_bytes, _BASELINE_SIXTEENTHS)
+        self._close_largest(holdings, self._total_bytes(holdings) - allowed, Limit.MEMORY)
+        self._measure()
 
     def _holdings(self) -> list[tuple[int, MemoryConsumer]]:
         """Returns the bytes that each connection holds, alone or together with others."""

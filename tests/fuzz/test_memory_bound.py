@@ -126,6 +126,37 @@ def test_scans_of_all_keys_stay_within_the_memory(tmp_path: Path) -> None:
     _check_floods(tmp_path, [[Flood("/rusd.Insight/Usage", [scan], connections=20, depth=200)]])
 
 
+@pytest.mark.slow
+def test_flood_without_an_account_is_disconnected_instead_of_a_user(tmp_path: Path) -> None:
+    member = Member(rusd_command(), tmp_path, (f"--memory-limit={_MEMORY_BYTES}",))
+    upload = rpc.PutRequest(key=b"k", value=bytes(MIB)).SerializeToString()
+    flood = Flood(KV + "Put", [upload], connections=20, depth=5, withheld_bytes=1)
+    try:
+        member.start()
+        load_keys(member, b"l", 60, MIB)
+        with member.channel() as channel:
+            for request in (
+                rpc.AuthUserAddRequest(name="root", password="secret"),
+                rpc.AuthUserGrantRoleRequest(user="root", role="root"),
+                rpc.AuthEnableRequest(),
+                rpc.AuthenticateRequest(name="root", password="secret"),
+            ):
+                response = UNARY_METHODS[type(request)].bind(channel)(request, timeout=_TIMEOUT_S)
+            with flooding(member.port, [flood]) as counts:
+                wait_for(lambda: counts.disconnected, _TIMEOUT_S, "the flood to fill the budget")
+                for _ in range(3):
+                    listed = UNARY_METHODS[rpc.RangeRequest].bind(channel)(
+                        rpc.RangeRequest(key=b"l", range_end=b"m"),
+                        timeout=_TIMEOUT_S,
+                        metadata=[("token", response.token)],
+                    )
+                    assert len(listed.kvs) == 60
+        assert _metric(member, 'rusd_client_refusals_total{limit="memory"}')
+        assert not _metric(member, 'rusd_client_refusals_total{limit="slow-client"}')
+    finally:
+        member.kill()
+
+
 def _check_floods(tmp_path: Path, rounds: Iterable[list[Flood]]) -> None:
     member = Member(
         rusd_command(), tmp_path, (f"--memory-limit={_MEMORY_BYTES}", *observer_flags(tmp_path))

@@ -540,6 +540,11 @@ class Http1Connection(asyncio.Protocol):
         return self.remote
 
     @property
+    def has_unidentified_upload(self) -> bool:
+        """Whether a request is incomplete. The gateway reads its token only after its body."""
+        return self._parser.is_in_body
+
+    @property
     def buffered_bytes(self) -> int:
         """Approximate bytes buffered by the connection, or 0 once it is closed."""
         if self._transport is None:

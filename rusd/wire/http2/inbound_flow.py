@@ -149,6 +149,11 @@ class InboundFlow:
         """
         if reservation := self.reservations.get(stream.id):
             reservation.set_client_paced(is_paced=False)
+            # A compressed request can be mostly padding, which has now been freed. Keeping its
+            # reservation would let a tiny login hold megabytes that count against no connection.
+            needed = _REQUEST_COPIES * (stream.request_bytes + MESSAGE_PREFIX_BYTES)
+            if needed < reservation.size_bytes:
+                reservation.resize(needed)
             reservation.cover_request(reservation.size_bytes // _REQUEST_COPIES)
 
     def retain(self, stream_id: int, size: int) -> None:

@@ -31,7 +31,6 @@ from rusd.pb.rpc_pb2 import (
 )
 from rusd.runtime.log import Logger
 from rusd.wire.grpc import Code, Status
-from rusd.wire.memory_budget import MemoryUnavailableError, Reservation
 from rusd.wire.service import UnaryMethod
 from tests.support.inprocess_cluster import BlockableDisk, InProcessCluster, inprocess_cluster
 from tests.support.inprocess_member import RunningMember, running, unary_call, until
@@ -428,31 +427,6 @@ async def test_flood_of_logins_gets_a_share_of_the_memory_and_admits_other_clien
             expected = [errors.AUTH_FAILED] * 10 + [errors.TOO_MANY_LOGINS] * 2
             assert await asyncio.gather(*flood) == expected
             assert await honest == errors.AUTH_FAILED
-
-
-async def test_login_that_waits_long_fails_only_while_other_calls_wait_for_memory(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def verify(*_: object, **__: bool) -> None:
-        await asyncio.Event().wait()
-
-    async with auth_service(tmp_path) as service:
-        await service.call_all_ok(*CREATE_ROOT, ENABLE)
-        monkeypatch.setattr(service.passwords, "verify", verify)
-        monkeypatch.setattr("rusd.api.auth._LOGIN_CHECK_INTERVAL_S", 0.001)
-        memory = service.member.services.watch.memory
-        login = asyncio.create_task(service.log_in("root", ""))
-        await asyncio.wait([login], timeout=0.05)
-        assert not login.done()
-        padding, large_call = (Reservation(memory, ("", "")) for _ in range(2))
-        padding.resize(memory.capacity_bytes)
-        with pytest.raises(MemoryUnavailableError):
-            large_call.take(1 << 20)
-        large_call.wait(lambda: None)
-        assert await login == errors.TOO_MANY_LOGINS
-        large_call.release()
-        padding.release()
-        await until(lambda: not memory.reserved_bytes, "the login's memory is free")
 
 
 @pytest.mark.medium

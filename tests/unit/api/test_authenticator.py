@@ -343,3 +343,15 @@ async def test_credentials_identify_the_same_user_without_the_other_headers(
         assert b"padding" not in credentials.values()
         user = authenticator.user_of(InProcessPeer("root"), RequestHeaders(b"", credentials))
         assert user == ("" if is_gateway else "root")
+
+
+async def test_connection_counts_as_authenticated_once_it_has_named_a_user(tmp_path: Path) -> None:
+    async with authenticating_member(tmp_path) as harness:
+        authenticator = harness.authenticator
+        client = ResponseRecorder()
+        for metadata in ({}, {b"token": b"invalid"}):
+            assert not authenticator.user_of(client, RequestHeaders(b"", metadata))
+        assert not authenticator.authenticated_peers
+        client.common_name = "reader"
+        assert authenticator.user_of(client, RequestHeaders(b"", {})) == "reader"
+        assert authenticator.authenticated_peers == {client.remote}

@@ -78,6 +78,7 @@ class Consumer:
     transferred_bytes: int = 0
     has_unread_responses: bool = False
     shared_bytes: int = 0
+    has_unidentified_upload: bool = False
 
     def abort(self) -> None:
         self.buffered_bytes = 0
@@ -391,6 +392,26 @@ async def test_budget_may_not_be_exceeded_close_to_the_memory_limit(
     waiting(budget, "a", 40 * MIB)
     await asyncio.sleep(1)
     assert (small.buffered_bytes, large.buffered_bytes == 0) == (MIB, is_closed)
+
+
+@pytest.mark.parametrize("exemption", ["", "no auth", "no waiter", "logged in", "upload"])
+@in_virtual_time
+async def test_client_that_has_not_logged_in_cannot_keep_a_reservation_waiting(
+    exemption: str,
+) -> None:
+    budget = new_budget()
+    budget.is_auth_enabled = lambda: exemption != "no auth"
+    logging_in = Consumer("logging in", 12 * MIB)
+    hog = Consumer("hog", 80 * MIB, has_unidentified_upload=exemption == "upload")
+    budget.connections = logging_in, hog
+    budget.authenticated_peers = {"closed", "hog"} if exemption == "logged in" else {"closed"}
+    budget.record_buffered(92 * MIB)
+    waiter = None if exemption == "no waiter" else waiting(budget, "a", 40 * MIB)
+    budget.check_slow_clients()
+    await asyncio.sleep(0.1)
+    assert (logging_in.buffered_bytes, hog.buffered_bytes > 0) == (12 * MIB, bool(exemption))
+    assert bool(waiter and waiter.size_bytes) == (not exemption)
+    assert "closed" not in budget.authenticated_peers
 
 
 @pytest.mark.parametrize(

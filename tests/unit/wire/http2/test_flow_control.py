@@ -1,5 +1,7 @@
 """Flow control in both directions (RFC 9113 section 6.9), and the memory of the data that waits."""
 
+import gzip
+
 import pytest
 
 from rusd.wire.http2.frames import Setting, encode_settings, encode_window_update
@@ -203,6 +205,18 @@ async def test_large_uploads_hold_their_memory_until_they_are_handled() -> None:
     assert (memory.reserved_bytes, client.calls.inbound.buffered_bytes) == (500_000, 101_995)
     await client.send(cancel(3), cancel(5))
     assert (memory.reserved_bytes, client.calls.inbound.buffered_bytes) == (0, 0)
+
+
+@in_virtual_time
+async def test_padded_upload_holds_only_the_memory_of_its_message() -> None:
+    client = ScriptedClient()
+    empty = gzip.compress(b"")
+    empty_deflate_block = b"\x00\x00\x00\xff\xff"
+    padded = prefixed(empty[:10] + empty_deflate_block * 20_000 + empty[10:], True)
+    await client.send(headers(1, "Hold", ("grpc-encoding", "gzip")), data(1, padded[:1000]))
+    assert client.memory.reserved_bytes > len(padded)
+    assert "HEADERS 1 200" not in await client.send(data(1, padded[1000:], end=True))
+    assert 0 < client.memory.reserved_bytes < 100
 
 
 @pytest.mark.parametrize("end", [False, True])
