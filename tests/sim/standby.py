@@ -85,6 +85,8 @@ class StandbyRun(ClusterTestbed):
         self.standby_checker = StandbyChecker(self.world, self._faults.on_role_change)
         self.clients = StandbyClients(self.network, self.standby_checker, self.counts, self.trace)
         self._last_command: tuple[ClusterRecord, Any] | None = None
+        self._repeated_outcomes: list[list[Any]] = []
+        """The outcome of each repeated command, which is empty until that command returns."""
 
     def member_settings(self) -> MemberSettings:
         return replace(SHORT_LOG_SETTINGS, seeding=SeedLimits(max_chunk_items=_CHUNK_ITEMS))
@@ -250,7 +252,7 @@ class StandbyRun(ClusterTestbed):
     def repeat_command(self) -> None:
         """Runs the current switchover command a second time, without waiting."""
         if self._last_command is not None:
-            self._send(*self._last_command)
+            self._repeated_outcomes.append(self._send(*self._last_command))
 
     def send_compaction(self) -> None:
         """Compacts the primary at its current revision, without waiting."""
@@ -384,6 +386,8 @@ class StandbyRun(ClusterTestbed):
         primary = self._primary()
         if primary is None or self.world.now < self._faults.healed_at:
             return False
+        if not all(self._repeated_outcomes):
+            return False  # a repeated promotion may still change the primary
         for cluster in self.standby_checker.clusters:
             state = cluster.state
             if cluster.is_retired:
