@@ -97,3 +97,18 @@ class HttpExchange(Protocol):
 
 
 HttpHandler: TypeAlias = Callable[[HttpRequest, HttpExchange], None]
+
+
+def grpc_metadata(headers: Mapping[str, str]) -> dict[bytes, bytes]:
+    """Returns the gRPC metadata that a request to the JSON gateway carries in its Authorization and
+    `Grpc-Metadata-*` headers.
+    """
+    prefix = "grpc-metadata-"
+    metadata = {
+        name.removeprefix(prefix).encode("latin-1"): value.encode("latin-1")
+        for name, value in headers.items()
+        if name.startswith(prefix)
+    }
+    if "authorization" in headers:
+        metadata[b"authorization"] = headers["authorization"].encode("latin-1")
+    return metadata

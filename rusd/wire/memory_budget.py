@@ -139,12 +139,6 @@ class MemoryConsumer(Protocol):
     def peer(self) -> str:
         """The client's address, which is the connection's key in a `Flow`."""
 
-    @property
-    def has_unidentified_upload(self) -> bool:
-        """Whether the client is sending a request that may be large, and whose credentials will be
-        checked only when it is complete.
-        """
-
     def abort(self) -> None:
         """Closes the connection immediately and frees its buffers."""
 
@@ -579,16 +573,19 @@ class MemoryBudget:
             self._close_largest(slow, self._total_bytes(slow) - allowed, Limit.SLOW_CLIENT)
 
     def _close_unauthenticated(self) -> None:
-        """Closes the largest connections that have never had a user, until the rest are within the
-        baseline. Such a client could avoid the slow-client check by sending or reconnecting all the
-        time, and so block every large call for as long as it liked.
+        """Closes the largest connections that have never had a user, until the rest hold at most
+        the baseline. Such a client could avoid the slow-client check by sending or reconnecting all
+        the time, and so block every large call for as long as it liked.
+
+        A request's credentials must be checked before its body is buffered, or an honest upload on
+        a new connection would be closed too.
         """
-        holdings = [
-            (held, each)
-            for held, each in self._holdings()
-            if each.peer not in self.authenticated_peers and not each.has_unidentified_upload
-        ]
-        allowed = _sixteenths(self.capacity_bytes, _BASELINE_SIXTEENTHS)
+        holdings = [x for x in self._holdings() if x[1].peer not in self.authenticated_peers]
+        # The largest reservation is admitted only at the baseline, so leave half of that to others.
+        allowed = min(
+            _sixteenths(self.capacity_bytes, _BASELINE_SIXTEENTHS),
+            self._max_used_beside(self._waiters.peek().size) // 2,
+        )
         self._close_largest(holdings, self._total_bytes(holdings) - allowed, Limit.MEMORY)
         self._measure()
 

@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from enum import Flag, auto
 from functools import partial
@@ -13,16 +13,16 @@ from typing import Final, cast
 from rusd.wire.address import remote_address
 from rusd.wire.call_stats import CallCounts
 from rusd.wire.dispatcher import BatchDispatcher
-from rusd.wire.http import HttpHandler
+from rusd.wire.http import HttpHandler, grpc_metadata
 from rusd.wire.http1.connection import Http1Connection
 from rusd.wire.http2.connection import Http2Connection
 from rusd.wire.http2.frames import PREFACE
 from rusd.wire.http2.http_exchange import plain_http_method
 from rusd.wire.http2.router import Router
-from rusd.wire.inprocess import InProcessChannel
+from rusd.wire.inprocess import InProcessChannel, InProcessPeer
 from rusd.wire.limits import ServerLimits
 from rusd.wire.listener import FdQuota, Listener, ProtocolFactory, TlsWrapper, with_optional_tls
-from rusd.wire.service import StreamMethod, UnaryMethod
+from rusd.wire.service import RequestHeaders, StreamMethod, UnaryMethod
 from rusd.wire.transport import LINGER_S
 
 __all__ = ["Server", "ServerLimits"]
@@ -68,7 +68,7 @@ class Server:
         self.in_process.register(streams)
         # As in etcd, a client with TLS may also send plain (non-gRPC) HTTP requests over HTTP/2.
         # `plain` wraps the HTTP handler as a gRPC method, so that a router can dispatch to it.
-        plain = plain_http_method(http)
+        plain = plain_http_method(http, self.identify_http_client)
         self.grpc_router = Router(self.dispatcher.batches, streams, limits)
         self.tls_routers = {
             ListenerProtocols.ALL: Router(self.dispatcher.batches, streams, limits, plain),
@@ -200,6 +200,15 @@ class Server:
     def is_memory_tight(self) -> bool:
         """Whether streamed responses must stop queueing."""
         return self.dispatcher.memory.is_tight
+
+    def identify_http_client(self, remote: str, headers: Mapping[str, str]) -> None:
+        """Checks the token of a JSON request as soon as its headers have arrived, so that the
+        memory budget does not take an honest upload on a new connection for an anonymous one.
+        """
+        memory = self.dispatcher.memory
+        if memory.is_auth_enabled() and remote not in memory.authenticated_peers:
+            head = RequestHeaders(b"", grpc_metadata(headers))
+            self.dispatcher.user_of(InProcessPeer(remote=remote), head)
 
     def add_sniffer(self, sniffer: "_ProtocolSniffer") -> None:
         """Tracks a new connection whose protocol has not been detected yet."""

@@ -37,7 +37,7 @@ from rusd.api.http.routes import GatewayRoute
 from rusd.api.http.status import HTTP_STATUS
 from rusd.runtime.steps import Scheduler, Steps, Task, TimeSlice, run_to_completion
 from rusd.wire.grpc import Code, Status, parse_timeout
-from rusd.wire.http import HeaderFields, HttpExchange, HttpRequest, HttpResponse
+from rusd.wire.http import HeaderFields, HttpExchange, HttpRequest, HttpResponse, grpc_metadata
 from rusd.wire.http1.connection import Http1Exchange
 from rusd.wire.http1.websocket import WebSocket
 from rusd.wire.http2.http_exchange import Http2Exchange
@@ -49,7 +49,6 @@ from rusd.wire.service import RequestHeaders
 
 _JSON_CONTENT_TYPE: Final = "application/json"
 _JSON_CONTENT_TYPE_HEADER: Final = ("Content-Type", _JSON_CONTENT_TYPE)
-_METADATA_HEADER_PREFIX: Final = "grpc-metadata-"
 _OK_HEADERS: Final[HeaderFields] = (("Grpc-Metadata-Content-Type", "application/grpc"),)
 _search_token_cookie: Final = re.compile(r'(?:^|[;,]) *token="?([^";, ]*)').search
 _MAX_INLINE_JSON_BYTES: Final = 32 * 1024
@@ -658,13 +657,7 @@ def _grpc_request_headers(route: GatewayRoute, request: HttpRequest) -> RequestH
     Raises ValueError for an invalid timeout.
     """
     headers = request.headers
-    metadata = {
-        name.removeprefix(_METADATA_HEADER_PREFIX).encode("latin-1"): value.encode("latin-1")
-        for name, value in headers.items()
-        if name.startswith(_METADATA_HEADER_PREFIX)
-    }
-    if "authorization" in headers:
-        metadata[b"authorization"] = headers["authorization"].encode("latin-1")
+    metadata = grpc_metadata(headers)
     timeout = headers.get("grpc-timeout")
     seconds = parse_timeout(timeout.encode("latin-1")) if timeout else None
     return RequestHeaders(route.method, MappingProxyType(metadata), seconds, is_json=True)

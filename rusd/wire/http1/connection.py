@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from http import HTTPStatus
 from time import gmtime, monotonic, strftime
 from typing import Final, Protocol, cast
@@ -29,6 +29,9 @@ class Http1ConnectionOwner(Protocol):
 
     def remove_connection(self, connection: Http1Connection) -> None:
         """Unregisters a closed connection."""
+
+    def identify_http_client(self, remote: str, headers: Mapping[str, str]) -> None:
+        """Tells the memory budget whether a request whose body is yet to come has a user."""
 
     @property
     def on_buffered(self) -> Callable[[int], None]:
@@ -233,7 +236,7 @@ class Http1Connection(asyncio.Protocol):
         self._log = log
         self._transport: asyncio.Transport | None = None
         self._unparsed_input = b""
-        self._parser = RequestParser(limits)
+        self._parser = RequestParser(limits, self._on_head)
         self._error_response: HttpResponse | None = None
         """The 4xx or 5xx response to send for a request that could not be parsed, or None. The
         parser's exception is not stored, because it would form a reference cycle with this
@@ -418,6 +421,9 @@ class Http1Connection(asyncio.Protocol):
                 parser.expects_continue = False
                 self.write(b"HTTP/1.1 100 Continue\r\n\r\n")
 
+    def _on_head(self, headers: Mapping[str, str]) -> None:
+        self._owner.identify_http_client(self.remote, headers)
+
     def _take_input(self, max_bytes: int) -> bytes:
         data = self._unparsed_input[:max_bytes]
         self._unparsed_input = self._unparsed_input[max_bytes:]
@@ -538,11 +544,6 @@ class Http1Connection(asyncio.Protocol):
     @property
     def peer(self) -> str:
         return self.remote
-
-    @property
-    def has_unidentified_upload(self) -> bool:
-        """Whether a request is incomplete. The gateway reads its token only after its body."""
-        return self._parser.is_in_body
 
     @property
     def buffered_bytes(self) -> int:

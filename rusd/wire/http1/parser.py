@@ -1,6 +1,7 @@
 """A strict HTTP/1.1 request parser with size limits (RFC 9112)."""
 
 from collections import deque
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 from urllib.parse import unquote, urlsplit
 
@@ -34,8 +35,10 @@ class ParsedRequest(NamedTuple):
 class RequestParser:
     """Parses a byte stream into HTTP/1.1 requests. httptools calls the `on_` methods by name."""
 
-    def __init__(self, limits: ServerLimits) -> None:
+    def __init__(self, limits: ServerLimits, on_head: Callable[[Mapping[str, str]], None]) -> None:
+        """`on_head` is called with each request's headers, before its body is parsed."""
         self._limits = limits
+        self._on_head = on_head
         self.requests: deque[ParsedRequest] = deque()
         """Complete requests that wait to be handled."""
         self.pending_bytes = 0
@@ -62,10 +65,11 @@ class RequestParser:
         return not self._in_head
 
     def close(self) -> None:
-        """Releases the httptools parser. This breaks a reference cycle, which matters because the
-        garbage collector runs rarely (`rusd.server.run`).
+        """Releases the httptools parser and the callback. This breaks reference cycles, which
+        matters because the garbage collector runs rarely (`rusd.server.run`).
         """
         del self._parser
+        del self._on_head
 
     def feed(self, data: bytes) -> bytes:
         """Parses `data` and queues complete requests. Raises HttpParseError for invalid input.
@@ -168,6 +172,7 @@ class RequestParser:
         if int(headers.get("content-length", "0")) > self._limits.max_http1_body_bytes:
             raise HttpParseError(413, "body too large")
         self.expects_continue = headers.get("expect", "").lower() == "100-continue"
+        self._on_head(headers)
 
     def on_body(self, data: bytes) -> None:
         self._body += data

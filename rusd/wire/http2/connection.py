@@ -658,11 +658,6 @@ class Http2Connection:
         return self.calls.remote
 
     @property
-    def has_unidentified_upload(self) -> bool:
-        """Always False, because a large upload is identified when it reserves its memory."""
-        return False
-
-    @property
     def buffered_bytes(self) -> int:
         """Approximate bytes buffered by the connection, or 0 once it is closed."""
         if self._state == _CLOSED:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from time import gmtime, strftime
 from typing import cast
 from urllib.parse import unquote
@@ -12,12 +13,16 @@ from rusd.wire.http2.streams import Stream
 from rusd.wire.service import RequestHeaders, ServerStream, StreamHandler, StreamMethod
 
 
-def plain_http_method(handler: HttpHandler) -> StreamMethod:
+def plain_http_method(
+    handler: HttpHandler, on_head: Callable[[str, Mapping[str, str]], None]
+) -> StreamMethod:
     """Wraps an HTTP `handler` as a `StreamMethod`, so that the HTTP/2 server can route non-gRPC
-    requests to it like calls to a streaming gRPC method.
+    requests to it like calls to a streaming gRPC method. `on_head` is called with the client's
+    address and each request's headers, before the body arrives.
     """
 
     def opened(stream: ServerStream) -> StreamHandler:
+        on_head(stream.connection.remote, _to_http_request(stream.head, b"").headers)
         # The cast is safe, because only an HTTP/2 connection's `CallTable` opens this method,
         # always with a `Stream`.
         return Http2Exchange(cast(Stream, stream), handler)

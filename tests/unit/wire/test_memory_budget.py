@@ -78,7 +78,6 @@ class Consumer:
     transferred_bytes: int = 0
     has_unread_responses: bool = False
     shared_bytes: int = 0
-    has_unidentified_upload: bool = False
 
     def abort(self) -> None:
         self.buffered_bytes = 0
@@ -394,7 +393,7 @@ async def test_budget_may_not_be_exceeded_close_to_the_memory_limit(
     assert (small.buffered_bytes, large.buffered_bytes == 0) == (MIB, is_closed)
 
 
-@pytest.mark.parametrize("exemption", ["", "no auth", "no waiter", "logged in", "upload"])
+@pytest.mark.parametrize("exemption", ["", "no auth", "no waiter", "logged in"])
 @in_virtual_time
 async def test_client_that_has_not_logged_in_cannot_keep_a_reservation_waiting(
     exemption: str,
@@ -402,7 +401,7 @@ async def test_client_that_has_not_logged_in_cannot_keep_a_reservation_waiting(
     budget = new_budget()
     budget.is_auth_enabled = lambda: exemption != "no auth"
     logging_in = Consumer("logging in", 12 * MIB)
-    hog = Consumer("hog", 80 * MIB, has_unidentified_upload=exemption == "upload")
+    hog = Consumer("hog", 80 * MIB)
     budget.connections = logging_in, hog
     budget.authenticated_peers = {"closed", "hog"} if exemption == "logged in" else {"closed"}
     budget.record_buffered(92 * MIB)
@@ -412,6 +411,20 @@ async def test_client_that_has_not_logged_in_cannot_keep_a_reservation_waiting(
     assert (logging_in.buffered_bytes, hog.buffered_bytes > 0) == (12 * MIB, bool(exemption))
     assert bool(waiter and waiter.size_bytes) == (not exemption)
     assert "closed" not in budget.authenticated_peers
+
+
+@in_virtual_time
+async def test_clients_that_have_not_logged_in_leave_room_for_the_largest_reservation() -> None:
+    budget = new_budget()
+    budget.is_auth_enabled = lambda: True
+    budget.connections = [Consumer("user", 2 * MIB), *(Consumer(f"{n}", MIB) for n in range(12))]
+    budget.authenticated_peers = {"user"}
+    budget.record_buffered(14 * MIB)
+    waiter = waiting(budget, "a", budget.max_reservation_bytes)
+    budget.check_slow_clients()
+    await asyncio.sleep(0.1)
+    assert waiter.size_bytes
+    assert sum(each.buffered_bytes for each in budget.connections) == 8 * MIB
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ UPGRADE = b"Connection: upgrade\r\nUpgrade: websocket\r\n"
 
 
 def parse(data: bytes) -> list[ParsedRequest]:
-    parser = RequestParser(LIMITS)
+    parser = RequestParser(LIMITS, lambda _: None)
     assert parser.feed(data) == b""
     return list(parser.requests)
 
