@@ -95,6 +95,11 @@ class JsonGateway:
                 text = f"invalid grpc-timeout: {request.headers.get('grpc-timeout')}"
                 respond_with_error(exchange, Status(Code.INVALID_ARGUMENT, text))
                 return
+            if isinstance(exchange, WebSocket):
+                # Check the token now, because the memory budget may close a connection that has no
+                # user while its first message arrives. A browser's token is not in the headers that
+                # the server has already checked.
+                self._channel.dispatcher.user_of(_origin_of(exchange), head)
             self._read_first_request(route, head, exchange, request.body)
 
     def hold(self, exchange: HttpExchange, size_bytes: int) -> Reservation:

@@ -18,11 +18,13 @@ from rusd.wire.grpc import Code, Status
 from rusd.wire.http import HeaderFields, HttpRequest, HttpResponse, HttpStreamListener
 from rusd.wire.inprocess import InProcessChannel
 from rusd.wire.refusals import Limit
-from rusd.wire.service import ServerStream, StreamMethod, UnaryCall, UnaryMethod
+from rusd.wire.server import Server, ServerLimits
+from rusd.wire.service import RequestHeaders, ServerStream, StreamMethod, UnaryCall, UnaryMethod
 from tests.support.declared_rpcs import ROUTES
 from tests.support.heap import allocated_bytes
 from tests.support.inprocess_member import until
 from tests.support.wire.http2.in_memory import run_pending
+from tests.support.wire.websocket import handshake
 
 TIMEOUT_S = 20.0
 
@@ -506,6 +508,26 @@ def test_closed_body_parser_holds_no_input(monkeypatch: pytest.MonkeyPatch) -> N
     parser.closed()
     assert (len(parser.messages), parser.partial_bytes) == (0, 0)
     assert sys.getrefcount(line) == references
+
+
+async def test_websocket_token_is_checked_before_the_first_message() -> None:
+    harness = GatewayHarness()
+    tokens: list[bytes] = []
+
+    def user_of(_: object, head: RequestHeaders) -> str:
+        tokens.append(head.metadata[b"authorization"])
+        return ""
+
+    harness.dispatcher.user_of = user_of
+    server = Server((), harness.gateway.handle, ServerLimits(), logging.getLogger("test"))
+    await server.listen("127.0.0.1", 0)
+    _, writer = await asyncio.open_connection(*server.addresses[0])
+    try:
+        writer.write(handshake("/v3/kv/put", {"Cookie": "token=t"}))
+        await until(lambda: tokens == [b"Bearer t"], "the token is checked")
+    finally:
+        writer.close()
+        await server.close()
 
 
 async def test_websocket_upgrade_needs_http1() -> None:
