@@ -600,3 +600,6 @@ class Http1Connection(asyncio.Protocol):
         self._closing = True
         if self._transport is not None:
             self._transport.abort()
+            # The memory budget must stop counting this connection at once, although
+            # `connection_lost` follows only in the next event loop iteration.
+            self._transport = None

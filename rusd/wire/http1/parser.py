@@ -2,13 +2,18 @@
 
 from collections import deque
 from collections.abc import Callable, Mapping
-from typing import NamedTuple
+from typing import Final, NamedTuple
 from urllib.parse import unquote, urlsplit
 
 import httptools
 
 from rusd.wire.http import HttpRequest, HttpResponse
 from rusd.wire.limits import ServerLimits
+
+_MAX_HEADER_FIELDS: Final = 256
+"""The most header names in a request. A parsed field takes about 150 bytes more than its text, so
+without this limit a head of tiny fields would take 1 MiB, of which the memory budget counts 64 KiB.
+"""
 
 
 class HttpParseError(Exception):
@@ -65,9 +70,14 @@ class RequestParser:
         return not self._in_head
 
     def close(self) -> None:
-        """Releases the httptools parser and the callback. This breaks reference cycles, which
+        """Frees the buffered requests, which the memory budget stops counting although it may refer
+        to their connection for another second.
+
+        Also releases the httptools parser and the callback. This breaks reference cycles, which
         matters because the garbage collector runs rarely (`rusd.server.run`).
         """
+        self._reset()
+        self.requests.clear()
         del self._parser
         del self._on_head
 
@@ -143,6 +153,8 @@ class RequestParser:
         if key in headers and key in ("content-length", "host", "transfer-encoding"):
             raise HttpParseError(400, f"repeated {key}")
         headers[key] = f"{headers[key]}, {text}" if key in headers else text
+        if len(headers) > _MAX_HEADER_FIELDS:
+            raise HttpParseError(431, "too many header fields")
 
     def _count_head_bytes(self, size: int) -> None:
         self._head_bytes += size

@@ -17,7 +17,7 @@ from rusd.wire.server import ServerLimits
 from rusd.wire.service import RequestHeaders
 from tests.support.node.virtual_time import in_virtual_time, now
 from tests.support.wire.harness import TIMEOUT_S, RunningServer, dial, read_until_closed, serving
-from tests.support.wire.memory_socket import MemorySocket
+from tests.support.wire.memory_socket import MemorySocket, reachable
 from tests.support.wire.virtual_server import VirtualServer, settle
 
 
@@ -622,6 +622,27 @@ async def test_connection_reports_its_buffers_and_progress_to_the_memory_budget(
     connection.abort()
     assert (connection.buffered_bytes, connection.transferred_bytes) == (0, total)
     assert not server.dispatcher.memory.connections
+
+
+@pytest.mark.parametrize(
+    "request_template",
+    [
+        POST + b"Content-Length: 9999\r\n\r\n%b",
+        POST + b"A: %b\r\nContent-Length: 1\r\n\r\n",
+        ALONE + POST + b"Content-Length: 5000\r\n\r\n%b",
+    ],
+    ids=["body", "header", "pipelined"],
+)
+@in_virtual_time
+async def test_aborted_connection_holds_no_request(request_template: bytes) -> None:
+    server = VirtualServer(ManualHandler().handle)
+    client = await server.dial(request_template % (5000 * b"x"))
+    connection = client.protocol
+    connection.abort()
+    assert connection.buffered_bytes == 0
+    await client.disconnect()
+    held = reachable(connection, server, client)
+    assert not [x for x in held if isinstance(x, (bytes, bytearray, str)) and len(x) == 5000]
 
 
 @in_virtual_time

@@ -61,6 +61,16 @@ def test_head_may_be_as_large_as_the_limit(template: bytes, allowed: int) -> Non
     assert caught.value.response[:2] == (431, b"request head too large\n")
 
 
+def test_head_may_have_256_fields() -> None:
+    parser = RequestParser(ServerLimits(), lambda _: None)
+    fields = b"".join(b"f%d: a\r\n" % number for number in range(255))
+    parser.feed(GET + fields + b"\r\n")
+    assert len(parser.requests[0].request.headers) == 256
+    with pytest.raises(HttpParseError) as caught:
+        parser.feed(GET + fields + b"last: a\r\n\r\n")
+    assert caught.value.response[:2] == (431, b"too many header fields\n")
+
+
 def test_limits_apply_after_an_ignored_upgrade() -> None:
     with pytest.raises(HttpParseError, match="body too large"):
         parse(GET + UPGRADE + b"Transfer-Encoding: chunked\r\n\r\n2\r\nab")
