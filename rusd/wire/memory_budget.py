@@ -22,6 +22,7 @@ As the budget fills up, these measures apply:
    in fair order ignores the overtakers' memory, so small calls cannot starve a large one either.
 3. If slow clients hold the memory that a waiter needs, their connections are closed, largest first.
    While auth is enabled, clients that have not logged in may keep only 1/8, however fast they are.
+   That limit applies as soon as a reservation waits, or the usage is above 13/16.
 4. Above 5/4, which only allocations that cannot wait can cause, the largest connections are closed,
    even if they are not slow. If the process is close to its memory limit, this begins as soon as
    the budget is exceeded.
@@ -348,7 +349,9 @@ class MemoryBudget:
         self.is_exhausted = False
         """Whether the usage exceeds the budget."""
         self.is_contended = False
-        """Whether work may be waiting, so that `on_usage_changed` must be called."""
+        """Whether work may be waiting or connections may have to be closed, so that
+        `on_usage_changed` must be called.
+        """
         self._measured_bytes = self._unmeasured_bytes = 0
         self._waiters: FairQueue[_Waiter] = FairQueue()
         self._waiters_by_size: list[_Waiter] = []
@@ -444,19 +447,19 @@ class MemoryBudget:
             # free pages to the kernel.
             self._next_trim_at = self._loop.time() + _TRIM_INTERVAL_S
             trim_heap(self._max_heap_bytes)
-        if self.is_exhausted:
+        if used > self.max_reservation_bytes:
             self.is_contended = True
 
     def on_usage_changed(self) -> None:
-        """Schedules a measurement that admits the waiters that fit, if any work may be waiting."""
+        """Schedules `_recheck`, if the budget is contended."""
         if self.is_contended and not self._is_recheck_scheduled:
             self._is_recheck_scheduled = True
             delay = _RECHECK_DELAY_S + _RECHECK_DELAY_PER_CONNECTION_S * len(self.connections)
             self._loop.call_later(delay, self._recheck)
 
     def _recheck(self) -> None:
-        """Measures the usage, closes connections if it is far over the budget, and admits the
-        waiters that fit.
+        """Measures the usage, closes connections that hold too much, and admits the waiters that
+        fit.
         """
         self._is_recheck_scheduled = False
         self._measure()
@@ -465,6 +468,9 @@ class MemoryBudget:
             # The margin above the capacity is not available: on a small member, the interpreter,
             # the Raft log and the memtables can take more memory than the plan leaves for them.
             excess = self.used_bytes - self._granted_bytes
+        # Unauthenticated connections go first. Otherwise many small anonymous uploads would get a
+        # user's connection closed, because its one large response makes it the largest.
+        excess -= self._close_unauthenticated()
         if excess > 0:
             self._close_largest(self._holdings(), excess, Limit.MEMORY)
         self._admit_in_order()
@@ -525,8 +531,6 @@ class MemoryBudget:
         heapify(self._waiters_by_size)
         if self.authenticated_peers:
             self.authenticated_peers.intersection_update([each.peer for each in self.connections])
-        if self.waiting_count and self.is_auth_enabled():
-            self._close_unauthenticated()
         previous = self._progress
         self._progress = {}
         if self.used_bytes <= _sixteenths(self.capacity_bytes, _BASELINE_SIXTEENTHS):
@@ -572,22 +576,31 @@ class MemoryBudget:
         else:
             self._close_largest(slow, self._total_bytes(slow) - allowed, Limit.SLOW_CLIENT)
 
-    def _close_unauthenticated(self) -> None:
-        """Closes the largest connections that have never had a user, until the rest hold at most
-        the baseline. Such a client could avoid the slow-client check by sending or reconnecting all
-        the time, and so block every large call for as long as it liked.
+    def _close_unauthenticated(self) -> int:
+        """If auth is enabled and memory is short, closes the largest connections that have never
+        had a user, until the rest hold at most the baseline. Returns the least that this frees, in
+        bytes.
 
-        A request's credentials must be checked before its body is buffered, or an honest upload on
-        a new connection would be closed too.
+        Such a client could avoid the slow-client check by sending or reconnecting all the time, and
+        so block every large call for as long as it liked. A request's credentials must be checked
+        before its body is buffered, or an honest upload on a new connection would be closed too.
         """
+        is_short = self.waiting_count > 0 or self.used_bytes > self.max_reservation_bytes
+        if not (is_short and self.is_auth_enabled()):
+            return 0
         holdings = [x for x in self._holdings() if x[1].peer not in self.authenticated_peers]
-        # The largest reservation is admitted only at the baseline, so leave half of that to others.
-        allowed = min(
-            _sixteenths(self.capacity_bytes, _BASELINE_SIXTEENTHS),
-            self._max_used_beside(self._waiters.peek().size) // 2,
-        )
-        self._close_largest(holdings, self._total_bytes(holdings) - allowed, Limit.MEMORY)
+        allowed = _sixteenths(self.capacity_bytes, _BASELINE_SIXTEENTHS)
+        if self.waiting_count:
+            # The largest reservation is admitted only at the baseline, so leave half of that to
+            # authenticated connections.
+            allowed = min(allowed, self._max_used_beside(self._waiters.peek().size) // 2)
+        excess = self._total_bytes(holdings) - allowed
+        if excess <= 0:
+            return 0
+        self._close_largest(holdings, excess, Limit.MEMORY)
+        # Measure now, so that the waiters get the freed memory before a flood has refilled it.
         self._measure()
+        return excess
 
     def _holdings(self) -> list[tuple[int, MemoryConsumer]]:
         """Returns the bytes that each connection holds, alone or together with others."""

@@ -127,10 +127,18 @@ def test_scans_of_all_keys_stay_within_the_memory(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_flood_without_an_account_is_disconnected_instead_of_a_user(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "flood",
+    [
+        Flood(KV + "Put", [bytes(MIB)], connections=20, depth=5, withheld_bytes=1),
+        Flood(JSON_RANGE, [bytes(2_000_000)], connections=300, withheld_bytes=1),
+    ],
+    ids=["grpc", "http1"],
+)
+def test_flood_without_an_account_is_disconnected_instead_of_a_user(
+    tmp_path: Path, flood: Flood
+) -> None:
     member = Member(rusd_command(), tmp_path, (f"--memory-limit={_MEMORY_BYTES}",))
-    upload = rpc.PutRequest(key=b"k", value=bytes(MIB)).SerializeToString()
-    flood = Flood(KV + "Put", [upload], connections=20, depth=5, withheld_bytes=1)
     try:
         member.start()
         load_keys(member, b"l", 60, MIB)
@@ -151,6 +159,7 @@ def test_flood_without_an_account_is_disconnected_instead_of_a_user(tmp_path: Pa
                         metadata=[("token", response.token)],
                     )
                     assert len(listed.kvs) == 60
+        assert 0 < memory_bytes(member.pid, "VmHWM") <= _MEMORY_BYTES
         assert _metric(member, 'rusd_client_refusals_total{limit="memory"}')
         assert not _metric(member, 'rusd_client_refusals_total{limit="slow-client"}')
     finally:

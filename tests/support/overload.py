@@ -126,8 +126,10 @@ class _Client:
     def call_gateway(self, connection: socket.socket) -> None:
         client = HTTPConnection("127.0.0.1")
         client.sock = connection
+        body = self._flood.messages[0]
+        headers = {"Content-Length": str(len(body) + self._flood.withheld_bytes)}
         while not self._stop.is_set():
-            client.request("POST", self._flood.path, self._flood.messages[0])
+            client.request("POST", self._flood.path, body, headers)
             if not self._flood.reads:
                 self._stop.wait()
             with client.getresponse() as response:

@@ -401,16 +401,36 @@ async def test_client_that_has_not_logged_in_cannot_keep_a_reservation_waiting(
     budget = new_budget()
     budget.is_auth_enabled = lambda: exemption != "no auth"
     logging_in = Consumer("logging in", 12 * MIB)
-    hog = Consumer("hog", 80 * MIB)
+    hog = Consumer("hog", 68 * MIB)
     budget.connections = logging_in, hog
     budget.authenticated_peers = {"closed", "hog"} if exemption == "logged in" else {"closed"}
-    budget.record_buffered(92 * MIB)
+    budget.record_buffered(80 * MIB)
     waiter = None if exemption == "no waiter" else waiting(budget, "a", 40 * MIB)
     budget.check_slow_clients()
     await asyncio.sleep(0.1)
     assert (logging_in.buffered_bytes, hog.buffered_bytes > 0) == (12 * MIB, bool(exemption))
     assert bool(waiter and waiter.size_bytes) == (not exemption)
     assert "closed" not in budget.authenticated_peers
+
+
+@pytest.mark.parametrize(
+    ("user_mib", "upload_count", "kept_count", "is_user_kept"),
+    [(60, 21, 21, True), (60, 22, 12, True), (60, 200, 12, True), (130, 20, 12, False)],
+)
+@in_virtual_time
+async def test_clients_that_have_not_logged_in_are_closed_first_when_memory_is_short(
+    user_mib: int, upload_count: int, kept_count: int, is_user_kept: bool
+) -> None:
+    budget = new_budget()
+    budget.is_auth_enabled = lambda: True
+    user = Consumer("user", user_mib * MIB)
+    uploads = [Consumer(f"{n}", MIB) for n in range(upload_count)]
+    budget.connections = [user, *uploads]
+    budget.authenticated_peers = {"user"}
+    budget.record_buffered((user_mib + upload_count) * MIB)
+    await asyncio.sleep(0.1)
+    assert sum(each.buffered_bytes for each in uploads) == kept_count * MIB
+    assert bool(user.buffered_bytes) == is_user_kept
 
 
 @in_virtual_time
