@@ -129,6 +129,12 @@ class MemoryConsumer(Protocol):
         """
 
     @property
+    def unexamined_bytes(self) -> int:
+        """The part of `buffered_bytes` that was read while the member had no time to parse it, and
+        still waits for its first turn. It may contain the client's credentials.
+        """
+
+    @property
     def has_unread_responses(self) -> bool:
         """Whether `buffered_bytes` includes responses that the client has yet to read."""
 
@@ -426,6 +432,18 @@ class MemoryBudget:
             self._measure()
         self.on_usage_changed()
 
+    def record_received(self, size: int) -> None:
+        """Like `record_buffered`, for the last step of a connection's `data_received`. It may close
+        unauthenticated connections, including the caller.
+
+        That cannot wait for `_recheck`, because one event loop iteration reads up to 256 KiB from
+        every socket, which is gigabytes if thousands of clients send at once.
+        """
+        self.record_buffered(size)
+        has_measured = not self._unmeasured_bytes
+        if has_measured:
+            self._close_unauthenticated(self._excess_bytes())
+
     def _measure(self) -> None:
         own_bytes = sum(each.buffered_bytes - each.shared_bytes for each in self.connections)
         self._measured_bytes = own_bytes + self.shared_chunks.size_bytes
@@ -463,19 +481,25 @@ class MemoryBudget:
         """
         self._is_recheck_scheduled = False
         self._measure()
-        excess = self.used_bytes - _sixteenths(self._granted_bytes, _CLOSE_ANY_SIXTEENTHS)
-        if self.is_exhausted and resident_bytes() > plan_memory().nearly_full_bytes:
-            # The margin above the capacity is not available: on a small member, the interpreter,
-            # the Raft log and the memtables can take more memory than the plan leaves for them.
-            excess = self.used_bytes - self._granted_bytes
+        excess = self._excess_bytes()
         # Unauthenticated connections go first. Otherwise many small anonymous uploads would get a
         # user's connection closed, because its one large response makes it the largest.
-        excess -= self._close_unauthenticated()
+        excess -= self._close_unauthenticated(excess)
         if excess > 0:
             self._close_largest(self._holdings(), excess, Limit.MEMORY)
         self._admit_in_order()
         self._admit_smallest()
         self.is_contended = self.is_exhausted or self.waiting_count > 0
+
+    def _excess_bytes(self) -> int:
+        """Returns by how much the usage exceeds the limit above which any connection is closed. The
+        result is negative below that limit.
+        """
+        if self.is_exhausted and resident_bytes() > plan_memory().nearly_full_bytes:
+            # The margin above the capacity is not available: on a small member, the interpreter,
+            # the Raft log and the memtables can take more memory than the plan leaves for them.
+            return self.used_bytes - self._granted_bytes
+        return self.used_bytes - _sixteenths(self._granted_bytes, _CLOSE_ANY_SIXTEENTHS)
 
     def _admit_in_order(self) -> None:
         """Admits waiters in fair order, until one does not fit. The overtakers' memory is ignored,
@@ -576,14 +600,17 @@ class MemoryBudget:
         else:
             self._close_largest(slow, self._total_bytes(slow) - allowed, Limit.SLOW_CLIENT)
 
-    def _close_unauthenticated(self) -> int:
+    def _close_unauthenticated(self, budget_excess: int) -> int:
         """If auth is enabled and memory is short, closes the largest connections that have never
         had a user, until the rest hold at most the baseline. Returns the least that this frees, in
         bytes.
 
         Such a client could avoid the slow-client check by sending or reconnecting all the time, and
-        so block every large call for as long as it liked. A request's credentials must be checked
-        before its body is buffered, or an honest upload on a new connection would be closed too.
+        so block every large call for as long as it liked.
+
+        An honest upload on a new connection must not be closed too. So a request's credentials are
+        checked before its body is buffered, and input that has not been examined yet is spared
+        unless `budget_excess`, the result of `_excess_bytes`, requires that memory.
         """
         is_short = self.waiting_count > 0 or self.used_bytes > self.max_reservation_bytes
         if not (is_short and self.is_auth_enabled()):
@@ -594,7 +621,13 @@ class MemoryBudget:
             # The largest reservation is admitted only at the baseline, so leave half of that to
             # authenticated connections.
             allowed = min(allowed, self._max_used_beside(self._waiters.peek().size) // 2)
-        excess = self._total_bytes(holdings) - allowed
+        examined = [(held - each.unexamined_bytes, each) for held, each in holdings]
+        excess = self._total_bytes(examined) - allowed
+        required = min(budget_excess, self._total_bytes(holdings) - allowed)
+        if required > excess:
+            excess = required
+        else:
+            holdings = examined
         if excess <= 0:
             return 0
         self._close_largest(holdings, excess, Limit.MEMORY)

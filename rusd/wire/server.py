@@ -88,6 +88,8 @@ class Server:
         memory.connections = self._connections
         self.on_buffered = memory.record_buffered
         """Callback through which connections report newly buffered bytes to the memory budget."""
+        self.on_received = memory.record_received
+        """Like `on_buffered`, for input. It may close the connection that calls it."""
         self._all_connections_closed = asyncio.Event()
         self._all_connections_closed.set()
         self._next_deadline = _NO_DEADLINE
@@ -311,7 +313,8 @@ class _ProtocolSniffer(asyncio.Protocol):
         if self._is_queued or (len(self._data) < len(PREFACE) and PREFACE.startswith(self._data)):
             return
         frames = self._server.dispatcher.frame_scheduler
-        if frames.has_time():
+        # The memory budget does not count a sniffer's input, so a large read must not wait here.
+        if frames.has_time() or len(self._data) > Http1Connection.MAX_PARSE_BYTES:
             self.run_step()
         elif self._transport is not None:
             self._is_queued = True

@@ -38,6 +38,10 @@ class Http1ConnectionOwner(Protocol):
         """Callback for reporting newly buffered bytes to the memory budget."""
 
     @property
+    def on_received(self) -> Callable[[int], None]:
+        """Like `on_buffered`, for input. It may close the connection that calls it."""
+
+    @property
     def is_memory_tight(self) -> bool:
         """Whether streamed responses must stop queueing."""
 
@@ -236,6 +240,8 @@ class Http1Connection(asyncio.Protocol):
         self._log = log
         self._transport: asyncio.Transport | None = None
         self._unparsed_input = b""
+        self._unexamined_bytes = 0
+        """The size of the latest read, until the connection has had a turn after it."""
         self._parser = RequestParser(limits, self._on_head)
         self._error_response: HttpResponse | None = None
         """The 4xx or 5xx response to send for a request that could not be parsed, or None. The
@@ -289,9 +295,7 @@ class Http1Connection(asyncio.Protocol):
             self._transport.set_write_buffer_limits(high, high // 4)
 
     def connection_lost(self, _exc: Exception | None) -> None:
-        self._transport = None
-        self._closing = True
-        self._unparsed_input = b""
+        self._release_transport()
         self._parser.close()
         exchange = self._exchange
         self._exchange = None
@@ -305,13 +309,14 @@ class Http1Connection(asyncio.Protocol):
             return
         if self._parser.is_in_body or (not self._unparsed_input and self._parser.is_idle):
             self._timeout_started_at = monotonic()
-        self._owner.on_buffered(len(data))
+        self._unexamined_bytes = len(data)
         self._bytes_received_and_written += len(data)
         self._unparsed_input = self._unparsed_input + data if self._unparsed_input else data
         if self._scheduled:
             self._update_reading()
         else:
             self.process_input()
+        self._owner.on_received(len(data))
 
     def eof_received(self) -> bool:
         """Handles the client's half-close. Returns whether to keep the connection open for writing.
@@ -402,6 +407,7 @@ class Http1Connection(asyncio.Protocol):
 
     def _process_next(self) -> None:
         """Starts the next complete request, or parses more bytes."""
+        self._unexamined_bytes = 0
         parser = self._parser
         if self._upgraded is not None:
             self._upgraded.feed(self._take_input(self.MAX_UPGRADED_PARSE_BYTES))
@@ -563,6 +569,11 @@ class Http1Connection(asyncio.Protocol):
         return 0
 
     @property
+    def unexamined_bytes(self) -> int:
+        # Unless the connection is scheduled, its input waits for a response and not for a turn.
+        return min(self._unexamined_bytes, len(self._unparsed_input)) if self._scheduled else 0
+
+    @property
     def has_unread_responses(self) -> bool:
         return self._transport is not None and self._transport.get_write_buffer_size() > 0
 
@@ -597,9 +608,15 @@ class Http1Connection(asyncio.Protocol):
 
     def abort(self) -> None:
         """Closes the connection immediately, discarding the write buffer."""
-        self._closing = True
         if self._transport is not None:
             self._transport.abort()
-            # The memory budget must stop counting this connection at once, although
-            # `connection_lost` follows only in the next event loop iteration.
-            self._transport = None
+        self._release_transport()
+
+    def _release_transport(self) -> None:
+        """Forgets the transport, and frees the input at once. The memory budget stops counting the
+        connection now, although it may refer to the connection for another second.
+        """
+        self._transport = None
+        self._closing = True
+        self._unparsed_input = b""
+        self._parser.discard_requests()

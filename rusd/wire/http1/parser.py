@@ -61,6 +61,10 @@ class RequestParser:
         self._target = b""
         self._headers: dict[str, str] = {}
         self._head_bytes = 0
+        self._bytes_without_body = 0
+        """The input since the last piece of a body, or since the start or the end of a head. It
+        belongs to a head, a chunk extension or a trailer.
+        """
         self._in_head = True
         self._body = bytearray()
 
@@ -69,15 +73,15 @@ class RequestParser:
         """Whether a request's head is complete, and its body is not."""
         return not self._in_head
 
-    def close(self) -> None:
-        """Frees the buffered requests, which the memory budget stops counting although it may refer
-        to their connection for another second.
-
-        Also releases the httptools parser and the callback. This breaks reference cycles, which
-        matters because the garbage collector runs rarely (`rusd.server.run`).
-        """
+    def discard_requests(self) -> None:
+        """Frees the complete requests and the incomplete one. Do not call `feed` afterwards."""
         self._reset()
         self.requests.clear()
+
+    def close(self) -> None:
+        """Releases the httptools parser and the callback. This breaks reference cycles, which
+        matters because the garbage collector runs rarely (`rusd.server.run`).
+        """
         del self._parser
         del self._on_head
 
@@ -87,8 +91,9 @@ class RequestParser:
         Returns the bytes after a WebSocket upgrade. They are HTTP only if its handler declines.
         """
         self.pending_bytes += len(data)
+        self._bytes_without_body += len(data)
         unparsed = self._parse(data)
-        if self._in_head and self.pending_bytes > self._limits.max_header_bytes:
+        if self._bytes_without_body > self._limits.max_header_bytes:
             raise HttpParseError(431, "request head too large")
         return unparsed
 
@@ -163,6 +168,7 @@ class RequestParser:
 
     def on_headers_complete(self) -> None:
         self._in_head = False
+        self._bytes_without_body = 0
         headers = self._headers
         version = self._parser.get_http_version()
         if version not in ("1.0", "1.1"):
@@ -187,6 +193,7 @@ class RequestParser:
         self._on_head(headers)
 
     def on_body(self, data: bytes) -> None:
+        self._bytes_without_body = 0
         self._body += data
         if len(self._body) > self._limits.max_http1_body_bytes:
             raise HttpParseError(413, "body too large")

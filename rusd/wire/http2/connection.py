@@ -74,6 +74,10 @@ class Http2ConnectionOwner(Protocol):
     def on_buffered(self) -> Callable[[int], None]:
         """Callback for reporting newly buffered bytes to the memory budget."""
 
+    @property
+    def on_received(self) -> Callable[[int], None]:
+        """Like `on_buffered`, for input. It may close the connection that calls it."""
+
 
 # The costs of expensive frames, which count as several against `frames_per_slice`.
 _PAYLOAD_BYTES_PER_FRAME_COST: Final = 64
@@ -149,6 +153,7 @@ class Http2Connection:
         """Whether received frames are waiting in the buffer to be parsed in a later event loop
         iteration.
         """
+        self._unexamined_bytes = 0
         self._read_paused = False
         """Whether reading from the transport is paused."""
         self._half_closed = False
@@ -176,6 +181,8 @@ class Http2Connection:
             self._parse_deferred = True
             self._pause_reading()
             self._dispatcher.frame_scheduler.enqueue(self, self.calls.user, len(self._buffer))
+            self._unexamined_bytes = len(data)
+            self._owner.on_received(len(data))
 
     def _parse(self) -> None:
         try:
@@ -315,6 +322,7 @@ class Http2Connection:
         its turn. Implements `Schedulable`.
         """
         self._parse_deferred = False
+        self._unexamined_bytes = 0
         if self._state != _CLOSED:
             self._parse()
             if not self._parse_deferred:
@@ -671,6 +679,10 @@ class Http2Connection:
         return self._outbound_flow.shared_bytes
 
     @property
+    def unexamined_bytes(self) -> int:
+        return self._unexamined_bytes
+
+    @property
     def has_unread_responses(self) -> bool:
         return self._outbound_flow.queued_bytes + self.calls.unsent_bytes > 0
 
@@ -716,6 +728,7 @@ class Http2Connection:
 
     def _drop_pending_work(self) -> None:
         self._buffer = b""
+        self._unexamined_bytes = 0
         self.calls.cancel_all()
 
     def _disconnect(self) -> None:

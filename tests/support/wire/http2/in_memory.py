@@ -88,6 +88,8 @@ class NullConnectionOwner:
 
     def on_buffered(self, size: int) -> None: ...
 
+    def on_received(self, size: int) -> None: ...
+
 
 class InMemoryConnection:
     """An in-memory connection with its transport and service. Create it inside a running event

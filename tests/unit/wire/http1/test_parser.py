@@ -61,6 +61,16 @@ def test_head_may_be_as_large_as_the_limit(template: bytes, allowed: int) -> Non
     assert caught.value.response[:2] == (431, b"request head too large\n")
 
 
+@pytest.mark.parametrize("start", [b"0\r\nTrailer: ", b"1;extension="])
+def test_unfinished_trailer_or_chunk_extension_is_limited_like_a_head(start: bytes) -> None:
+    parser = RequestParser(LIMITS, lambda _: None)
+    parser.feed(GET + b"Transfer-Encoding: chunked\r\n\r\n")
+    parser.feed(start.ljust(LIMITS.max_header_bytes, b"a"))
+    with pytest.raises(HttpParseError) as caught:
+        parser.feed(b"a")
+    assert caught.value.response.status == 431
+
+
 def test_head_may_have_256_fields() -> None:
     parser = RequestParser(ServerLimits(), lambda _: None)
     fields = b"".join(b"f%d: a\r\n" % number for number in range(255))
