@@ -20,6 +20,8 @@ from rusd.wire.refusals import Limit, Refusals
 from rusd.wire.round_robin import RoundRobinScheduler
 from rusd.wire.transport import LINGER_S, half_close_transport
 
+_HEAD_END: Final = b"\r\n\r\n"
+
 
 class Http1ConnectionOwner(Protocol):
     """The part of the server that an HTTP/1.1 connection depends on."""
@@ -214,8 +216,11 @@ class Http1Connection(asyncio.Protocol):
     """The server side of one HTTP/1.1 connection. Pipelined requests are handled in order."""
 
     MAX_PARSE_BYTES: Final = 16384
-    """Maximum bytes passed to the HTTP parser at a time. This bounds how many pipelined requests
-    are parsed and queued at once.
+    """Maximum bytes passed to the HTTP parser at a time."""
+    PARSE_AHEAD_BYTES: Final = 256
+    """After this many bytes, the input for the HTTP parser stops at the next end of a head. So only
+    a few pipelined requests are queued at once. A parsed request takes over ten times the memory
+    of a short request's text, and the memory budget counts only its body.
     """
     MAX_UPGRADED_PARSE_BYTES: Final = 2048
     """Maximum bytes passed to an `UpgradedProtocol` at a time. Parsing this many bytes of empty
@@ -416,8 +421,12 @@ class Http1Connection(asyncio.Protocol):
         elif self._error_response is not None:
             self._reject_request(self._error_response)
         else:
+            max_bytes = self.MAX_PARSE_BYTES
+            head_end = self._unparsed_input.find(_HEAD_END, self.PARSE_AHEAD_BYTES, max_bytes)
+            if head_end >= 0:
+                max_bytes = head_end + len(_HEAD_END)
             try:
-                unparsed = parser.feed(self._take_input(self.MAX_PARSE_BYTES))
+                unparsed = parser.feed(self._take_input(max_bytes))
                 self._unparsed_input = unparsed + self._unparsed_input
             except HttpParseError as error:
                 self._error_response = error.response
@@ -559,6 +568,8 @@ class Http1Connection(asyncio.Protocol):
         unsent = self._transport.get_write_buffer_size()
         output = max(unsent, self._largest_buffered_write) if unsent else 0
         request_bytes = self._exchange.request_bytes if self._exchange is not None else 0
+        for queued in self._parser.requests:
+            request_bytes += len(queued.request.body)
         if self._upgraded is not None:
             request_bytes += self._upgraded.buffered_bytes
         return len(self._unparsed_input) + self._parser.pending_bytes + request_bytes + output

@@ -645,6 +645,15 @@ async def test_aborted_connection_holds_no_request(request_template: bytes) -> N
     assert not [x for x in held if isinstance(x, (bytes, bytearray, str)) and len(x) == 5000]
 
 
+@pytest.mark.parametrize("first", [ALONE, POST + b"Content-Length: 300\r\n\r\n" + bytes(300)])
+@in_virtual_time
+async def test_pipelined_requests_wait_unparsed_and_are_counted(first: bytes) -> None:
+    server, client, _ = await open_exchange(first + 400 * NOW)
+    held = reachable(client.protocol, server, client)
+    assert sum(isinstance(each, HttpRequest) for each in held) < 15
+    assert client.protocol.buffered_bytes > 385 * len(NOW)
+
+
 @in_virtual_time
 async def test_write_counts_whole_until_its_last_byte_is_sent() -> None:
     _, client, exchange = await open_exchange(POST + b"\r\n")
