@@ -22,7 +22,8 @@ As the budget fills up, these measures apply:
    in fair order ignores the overtakers' memory, so small calls cannot starve a large one either.
 3. If slow clients hold the memory that a waiter needs, their connections are closed, largest first.
    While auth is enabled, clients that have not logged in may keep only 1/8, however fast they are.
-   That limit applies as soon as a reservation waits, or the usage is above 13/16.
+   That limit applies as soon as a reservation waits, the usage is above 13/16, or the process is
+   close to its memory limit.
 4. Above 5/4, which only allocations that cannot wait can cause, the largest connections are closed,
    even if they are not slow. If the process is close to its memory limit, this begins as soon as
    the budget is exceeded.
@@ -109,6 +110,10 @@ would mislead, because socket buffers and flow-control windows hide seconds of s
 
 def _sixteenths(size_bytes: int, count: int) -> int:
     return size_bytes * count // 16
+
+
+def _is_process_nearly_full() -> bool:
+    return resident_bytes() > plan_memory().nearly_full_bytes
 
 
 class MemoryUnavailableError(Exception):
@@ -495,7 +500,7 @@ class MemoryBudget:
         """Returns by how much the usage exceeds the limit above which any connection is closed. The
         result is negative below that limit.
         """
-        if self.is_exhausted and resident_bytes() > plan_memory().nearly_full_bytes:
+        if self.is_exhausted and _is_process_nearly_full():
             # The margin above the capacity is not available: on a small member, the interpreter,
             # the Raft log and the memtables can take more memory than the plan leaves for them.
             return self.used_bytes - self._granted_bytes
@@ -610,10 +615,15 @@ class MemoryBudget:
 
         An honest upload on a new connection must not be closed too. So a request's credentials are
         checked before its body is buffered, and input that has not been examined yet is spared
-        unless `budget_excess`, the result of `_excess_bytes`, requires that memory.
+        unless `budget_excess`, the result of `_excess_bytes`, requires that memory, or the process
+        is close to its memory limit.
         """
-        is_short = self.waiting_count > 0 or self.used_bytes > self.max_reservation_bytes
-        if not (is_short and self.is_auth_enabled()):
+        if not self.is_auth_enabled():
+            return 0
+        if _is_process_nearly_full():
+            # Connections also take memory that the budget does not count, such as TLS buffers.
+            budget_excess = self.used_bytes
+        elif not self.waiting_count and self.used_bytes <= self.max_reservation_bytes:
             return 0
         holdings = [x for x in self._holdings() if x[1].peer not in self.authenticated_peers]
         allowed = _sixteenths(self.capacity_bytes, _BASELINE_SIXTEENTHS)

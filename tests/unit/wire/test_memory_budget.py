@@ -438,6 +438,21 @@ async def test_clients_that_have_not_logged_in_are_closed_first_when_memory_is_s
     assert bool(user.buffered_bytes) == is_user_kept
 
 
+@pytest.mark.parametrize("is_nearly_full", [False, True])
+@in_virtual_time
+async def test_anonymous_input_is_not_spared_close_to_the_memory_limit(
+    monkeypatch: pytest.MonkeyPatch, is_nearly_full: bool
+) -> None:
+    resident_bytes = plan_memory().nearly_full_bytes + is_nearly_full
+    monkeypatch.setattr("rusd.wire.memory_budget.resident_bytes", lambda: resident_bytes)
+    budget = new_budget()
+    budget.is_auth_enabled = lambda: True
+    budget.connections = [Consumer(f"{n}", MIB, unexamined_bytes=MIB) for n in range(30)]
+    budget.record_received(30 * MIB)
+    kept_bytes = sum(each.buffered_bytes for each in budget.connections)
+    assert kept_bytes == (12 if is_nearly_full else 30) * MIB
+
+
 def receive_burst(server: VirtualServer, first_read: bytes, count: int) -> list[MemorySocket]:
     """Passes input to `count` new connections, in an event loop iteration with no time left."""
     server.dispatcher.memory.is_auth_enabled = lambda: True
