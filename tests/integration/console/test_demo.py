@@ -28,6 +28,8 @@ class Terminal:
     def __init__(self, *command: str) -> None:
         pid, self.fd = pty.fork()
         if pid == 0:
+            # A command in a new terminal does not ignore SIGHUP, even if pytest runs under nohup.
+            signal.signal(signal.SIGHUP, signal.SIG_DFL)
             os.execv(command[0], command)
         self.pid = pid
         self.output = ""
