@@ -51,7 +51,7 @@ def _benchmark_sync_client(name: str, port: int, throughputs: Throughputs) -> No
     for workload, call in (("put", lambda: db.put(b"k", _VALUE)), ("get", lambda: db.get(b"k"))):
         with _measure(throughputs, workload, _CALL_COUNT):
             for _ in range(_CALL_COUNT):
-                call()  # type: ignore[no-untyped-call]
+                call()  # type: ignore[no-untyped-call]  # a lambda has no annotations
     with _measure(throughputs, "watch", _EVENT_COUNT):
         if name == "pyetcd":
             events, _ = db.watch_prefix("w/", start_revision=1)

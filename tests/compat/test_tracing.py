@@ -77,6 +77,7 @@ def two_collectors() -> Iterator[list[SpanCollector]]:
     for _ in range(2):
         span_collector = SpanCollector()
         server = grpc.server(futures.ThreadPoolExecutor(2))
+        # OpenTelemetry's generated gRPC code has no annotations.
         add_TraceServiceServicer_to_server(span_collector, server)  # type: ignore[no-untyped-call]
         span_collector.port = server.add_insecure_port("127.0.0.1:0")
         server.start()

@@ -226,6 +226,7 @@ class CallGenerator:
             member, alarm = random.choice(pool.alarms)
             return self._make_call(
                 "/etcdserverpb.Maintenance/Alarm",
+                # protobuf accepts any integer for an enum, although its stubs do not.
                 AlarmRequest(action="DEACTIVATE", memberID=member, alarm=alarm),  # type: ignore[arg-type]
                 "root",
             )
