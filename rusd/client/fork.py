@@ -1,14 +1,19 @@
-"""Pauses grpcio's polling threads during a fork, so that the child can use grpcio.
+"""Prepares grpcio for a fork, so that the fork completes and the child can use grpcio.
 
 A channel with open calls has a thread that waits inside gRPC's core, which then skips its fork
 handlers. The child would share the parent's epoll instance, and sometimes abort. That thread also
 runs the callbacks of the channel's calls, so a callback that blocks keeps it out of the core.
+
+After the last channel has closed, the core shuts down in a background thread. A fork during that
+shutdown can deadlock the parent or the child. grpcio does not report the end of the shutdown, so a
+fork waits for a fixed time after a channel has closed.
 """
 
 import os
 import threading
 from collections import defaultdict
 from contextlib import suppress
+from math import inf
 from typing import Any, Final
 from weakref import ref
 
@@ -17,6 +22,10 @@ from rusd.client.methods import PROBE_METHOD
 from rusd.client.threads import ThreadCondition
 
 _PAUSE_TIMEOUT_S: Final = 2.0
+_SHUTDOWN_S: Final = 0.1
+"""The time that gRPC's core gets to shut down. With three busy processes per CPU, it took 0.4 ms at
+the median and at most 31 ms.
+"""
 
 _channels: Final[defaultdict[int, set[ref[Any]]]] = defaultdict(set)
 """The open blocking channels, by process ID."""
@@ -28,6 +37,7 @@ the parent's polling greenlets paused under gevent.
 _blocking: Final[set[tuple[int, int]]] = set()
 """The process and thread IDs of the calls that wait inside gRPC's core themselves."""
 _changed: Final = ThreadCondition()
+_last_closed_at = -inf
 
 
 def register(channel: Any) -> None:
@@ -39,6 +49,12 @@ def register(channel: Any) -> None:
 def unregister(channel: Any) -> None:
     """Reverts `register`."""
     _channels[os.getpid()].discard(ref(channel))
+
+
+def record_close() -> None:
+    """Records that a channel has closed, which may have started the shutdown of gRPC's core."""
+    global _last_closed_at
+    _last_closed_at = monotonic()
 
 
 def begin_blocking_call() -> bool:
@@ -77,6 +93,9 @@ def _pause(channel: Any, deadline: float) -> None:
 
 
 def _before_fork() -> None:
+    # The core does not shut down while another channel is open.
+    open_channels = _channels[os.getpid()]
+    _changed.block_until(lambda: open_channels, _last_closed_at + _SHUTDOWN_S - monotonic())
     _forking.add((os.getpid(), threading.get_ident()))
     deadline = monotonic() + _PAUSE_TIMEOUT_S
     _changed.block_until(lambda: os.getpid() not in dict(_blocking), _PAUSE_TIMEOUT_S)

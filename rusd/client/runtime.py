@@ -381,6 +381,7 @@ class _ThreadChannel:
                 with suppress(TypeError):
                     self._restore_gevent_count()
             self._channel.close()
+            fork.record_close()
 
     def _map_closed_error(self, error: ValueError) -> Exception:
         return StatusError("CANCELLED", CHANNEL_CLOSED) if self._is_closed else error

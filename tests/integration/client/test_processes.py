@@ -134,6 +134,45 @@ def test_fork_waits_for_a_get_that_blocks_in_grpcio(run: RunProgram) -> None:
     """)
 
 
+def test_fork_waits_for_grpcio_to_shut_down_after_the_last_client_has_closed(
+    run: RunProgram,
+) -> None:
+    """A fork during the shutdown deadlocks only now and then, so this looks for gRPC's threads."""
+    first = """
+        import os, pathlib
+        def thread_names():
+            return {path.read_text() for path in pathlib.Path("/proc/self/task").glob("*/comm")}
+        python_names, names_at_fork = thread_names(), []
+        # Handlers run in reverse order, so this one runs after the client's.
+        os.register_at_fork(before=lambda: names_at_fork.append(thread_names()))
+    """
+    program = """
+        from rusd.client import fork
+        fork._SHUTDOWN_S = 0.5  # the machine may be overloaded
+        for _ in range(10):
+            with Client(**options) as client:
+                client.put("k", "v")
+            if not (pid := os.fork()):
+                os._exit(0)
+            assert os.waitpid(pid, 0)[1] == 0
+        assert names_at_fork == [python_names] * 10, names_at_fork
+    """
+    run(program, dedent(first))
+
+
+def test_fork_does_not_wait_for_a_shutdown_while_another_client_is_open(run: RunProgram) -> None:
+    run("""
+        from rusd.client import fork
+        fork._SHUTDOWN_S = 10 * WAIT
+        db.get("k")
+        with Client(**options) as client:
+            client.get("k")
+        if not (pid := os.fork()):
+            os._exit(0)
+        assert os.waitpid(pid, 0)[1] == 0
+    """)
+
+
 def test_get_from_a_frozen_member_times_out_while_time_is_frozen_in_the_future(
     run: RunProgram,
 ) -> None:
