@@ -4,6 +4,7 @@ A plain `pytest` runs the tests of `make test`. Paths on the command line also s
 tests, and `-m` overrides both. Directories run in parallel, and single files in this process.
 """
 
+import faulthandler
 import gc
 import os
 import subprocess
@@ -14,7 +15,15 @@ from pathlib import Path
 from typing import Final
 
 import pytest
+import pytest_timeout
 from hypothesis import HealthCheck, Phase, settings
+
+# Turn off grpcio's fork handlers in this process, but not in the programs that it starts. They can
+# deadlock if a channel has just closed, and abort the child if one is open. Tests fork for
+# `preexec_fn`, terminals and process pools, and never use gRPC in those children.
+with pytest.MonkeyPatch.context() as _patch:
+    _patch.setenv("GRPC_ENABLE_FORK_SUPPORT", "0")
+    import grpc  # noqa: F401  # it reads the variable during the import
 
 from rusd import is_compiled
 from rusd.extensions import EXTENSIONS
@@ -38,6 +47,7 @@ _LOOPBACK: Final = "localhost,127.0.0.1,127.0.0.0/8,::1"
 _IS_JOB: Final = bool(os.environ.pop(JOB_RUN_VARIABLE, None))  # not for workers or nested runs
 _MAX_WORKERS: Final = 12
 """Each worker reserves one of the 16 port ranges of `free_ports`."""
+_UNCAPTURED_STDERR: Final = pytest.StashKey[int]()
 
 # HYPOTHESIS_PROFILE=long tries a hundred times as many examples.
 _PHASES = (Phase.explicit, Phase.reuse, Phase.generate, Phase.target, Phase.shrink)
@@ -73,12 +83,28 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Selects the markers, unless the command line does, and raises the limit on open files."""
+    """Prepares this process, and selects the markers unless the command line does."""
     raise_limit()  # the usual 1024 are too few for the members that run in this process
+    config.stash[_UNCAPTURED_STDERR] = os.dup(2)
     if config.option.markexpr == _QUICK_MARKERS and config.option.file_or_dir:
         config.option.markexpr = "not soak"
     if _needs_only_pypi(config):
         os.environ[QUICK_RUN_VARIABLE] = "1"
+
+
+def pytest_timeout_set_timer(item: pytest.Item, settings: pytest_timeout.Settings) -> None:
+    """Prints all stacks and ends the process if a test runs for twice its time limit.
+
+    pytest-timeout needs the interpreter, so it cannot stop a test that is stuck in native code.
+    """
+    if not pytest_timeout.is_debugging():
+        stderr = item.config.stash[_UNCAPTURED_STDERR]
+        faulthandler.dump_traceback_later(2 * settings.timeout, exit=True, file=stderr)
+
+
+def pytest_timeout_cancel_timer() -> None:
+    """Reverts `pytest_timeout_set_timer`."""
+    faulthandler.cancel_dump_traceback_later()
 
 
 def _needs_only_pypi(config: pytest.Config) -> bool:
