@@ -195,7 +195,9 @@ def is_transient(status: ClientError) -> bool:
 
 def is_handshake_failure(error: BaseException) -> bool:
     """Returns whether gRPC could not set up TLS, for which it has no code."""
-    return isinstance(error, StatusError) and "handshake" in error.details.lower()
+    details = error.details.lower() if isinstance(error, StatusError) else ""
+    # Older versions of grpcio report only an empty address list if they cannot load a certificate.
+    return "handshake" in details or "empty address list" in details
 
 
 def final_error(status: ClientError, *, is_write: bool) -> ClientError:
