@@ -64,7 +64,7 @@ def test_slow_write_succeeds_after_the_client_has_moved_on(
     (old,) = [x for x, sent in first.sent_by_connection.copy().items() if b"slow-value" in sent]
 
     def is_closed() -> bool:
-        if grpc.__version__.startswith("1.49."):
+        if grpc.__version__.startswith("1.54."):
             gc.collect()  # a finished asyncio call holds its connection until then
         return old.fileno() < 0
 

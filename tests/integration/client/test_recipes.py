@@ -427,7 +427,7 @@ def test_old_grpcio_can_inspect_the_tasks_of_a_closed_cache(
         async with AsyncClient(member.endpoint, namespace=namespace, timeout=WAIT_S) as db:
             cache = await db.cache("c/")
             await cache.close()
-            for task in asyncio.all_tasks():  # as `Channel.close` does in grpcio 1.49
+            for task in asyncio.all_tasks():  # as `Channel.close` does in grpcio 1.54
                 bool(task.get_stack(limit=1)[0].f_locals.get("self"))
 
     loop.call(main)
