@@ -19,8 +19,11 @@ _SERVER_KEY_TYPES: Final = ("RSA", "ECDSA P-256", "ECDSA P-384")
 
 They follow from the signature algorithms that grpcio offers, for which it has no setting.
 """
-_LOCAL_KEY_TYPES: Final = (*_SERVER_KEY_TYPES, "ECDSA P-521", "Ed25519")
-"""The key types that grpcio accepts in a client's certificate, or in that of a CA."""
+_CA_KEY_TYPES: Final = (*_SERVER_KEY_TYPES, "ECDSA P-521", "Ed25519")
+"""The key types that grpcio accepts in a CA's certificate."""
+_GRPCIO_VERSION: Final = tuple(map(int, re.findall(r"\d+", grpc.__version__)))
+_CLIENT_KEY_TYPES: Final = _CA_KEY_TYPES if _GRPCIO_VERSION < (1, 86, 1) else _SERVER_KEY_TYPES
+"""The key types with which grpcio can sign as a client."""
 _KEY_TYPE_ERROR: Final = (
     "{} has a key of type {}, which grpcio cannot use: issue it with an RSA, P-256 or P-384 key"
 )
@@ -121,12 +124,16 @@ def diagnose_key_types(endpoint: str, options: Options, *addresses: str) -> str:
         return ""
     # The diagnosis is optional. If it fails, the caller reports its original error.
     with suppress(OSError, ValueError):
-        for path in [each for each in (options.cert, options.cacert) if each]:
-            found = _key_types(_read_pem(path))
-            # In the client's certificate file only the first certificate, its own, matters. In the
-            # CA bundle any certificate may be the issuer, so one usable key is enough.
-            if set(found[:1] if path == options.cert else found).isdisjoint(_LOCAL_KEY_TYPES):
-                return _KEY_TYPE_ERROR.format(f"the certificate {path}", found[0])
+        # In the client's certificate file only the first certificate, its own, matters.
+        if options.cert:
+            key_type = _key_types(_read_pem(options.cert))[0]
+            if key_type not in _CLIENT_KEY_TYPES:
+                return _KEY_TYPE_ERROR.format(f"the certificate {options.cert}", key_type)
+        # In the CA bundle any certificate may be the issuer, so one usable key is enough.
+        if options.cacert:
+            found = _key_types(_read_pem(options.cacert))
+            if set(found).isdisjoint(_CA_KEY_TYPES):
+                return _KEY_TYPE_ERROR.format(f"the certificate {options.cacert}", found[0])
         certificate, _ = _fetch_server_certificate(addresses or (target,), target, options)
         if (key_type := _key_types(certificate)[0]) not in _SERVER_KEY_TYPES:
             return _KEY_TYPE_ERROR.format("the member's certificate", key_type)
