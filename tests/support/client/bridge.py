@@ -16,8 +16,15 @@ class LoopThread:
         self._loop = asyncio.new_event_loop()
         self.errors: list[dict[str, Any]] = []
         """The errors that the loop would have logged, such as exceptions of background tasks."""
-        self._loop.set_exception_handler(lambda _, context: self.errors.append(context))
+        self._loop.set_exception_handler(lambda _, context: self._record(context))
         threading.Thread(target=self._loop.run_forever, daemon=True).start()
+
+    def _record(self, context: dict[str, Any]) -> None:
+        # Other tests use `grpc.aio` on their own loops while this one runs. Older versions of
+        # grpcio then wake both loops, and the slower one finds nothing to read.
+        is_from_poller = "PollerCompletionQueue" in context["message"]
+        if not (is_from_poller and isinstance(context.get("exception"), BlockingIOError)):
+            self.errors.append(context)
 
     def call(self, function: Callable[[], Any]) -> Any:
         """Calls `function` on the loop and waits for its result. Async client objects are
