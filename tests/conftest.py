@@ -96,6 +96,7 @@ def pytest_timeout_set_timer(item: pytest.Item, settings: pytest_timeout.Setting
     """Prints all stacks and ends the process if a test runs for twice its time limit.
 
     pytest-timeout needs the interpreter, so it cannot stop a test that is stuck in native code.
+    A failure cancels both timers, so the teardown of a failed test has no time limit.
     """
     if not pytest_timeout.is_debugging():
         stderr = item.config.stash[_UNCAPTURED_STDERR]

@@ -196,7 +196,7 @@ def is_transient(status: ClientError) -> bool:
 def is_handshake_failure(error: BaseException) -> bool:
     """Returns whether gRPC could not set up TLS, for which it has no code."""
     details = error.details.lower() if isinstance(error, StatusError) else ""
-    # Older versions of grpcio report only an empty address list if they cannot load a certificate.
+    # grpcio 1.54 to 1.74 reports only an empty address list if it cannot load a certificate.
     return "handshake" in details or "empty address list" in details
 
 

@@ -1,4 +1,4 @@
-"""No test can hang the process in which pytest runs it."""
+"""The guards in tests/conftest.py against deadlocks of the process that runs the tests."""
 
 import os
 import sys

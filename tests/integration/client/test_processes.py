@@ -137,7 +137,7 @@ def test_fork_waits_for_a_get_that_blocks_in_grpcio(run: RunProgram) -> None:
 def test_fork_waits_for_grpcio_to_shut_down_after_the_last_client_has_closed(
     run: RunProgram,
 ) -> None:
-    """A fork during the shutdown deadlocks only now and then, so this looks for gRPC's threads."""
+    """The deadlock is rare, so the test checks instead that gRPC's threads have already exited."""
     first = """
         import os, pathlib
         def thread_names():
