@@ -497,7 +497,9 @@ def defaults(_: ServiceClients) -> None:
     password = b64decode(get(f"secret/{release}")["data"]["etcd-root-password"]).decode()
     upgrade("replicaCount=1", release=release)
     wait_for_voters(1, release)
-    helm("uninstall", release, "--wait", "--cascade=foreground")
+    # Helm 4's own --wait for a deletion fails at random.
+    helm("uninstall", release)
+    kubectl("wait", "--for=delete", f"pod/{release}-0", f"--timeout={_TIMEOUT_S}s")
     install_release(release, {"replicaCount": 1})
     wait_for_voters(1, release)
     etcdctl = ("etcdctl", f"--endpoints={host_of(release)}:2379", "get", "greeting")
