@@ -40,7 +40,12 @@ DEFICIT_CAUSES: Final = {
         "etcd sends its file as it is. rusd scans its keys and its events to verify them and to "
         "size the file, and then scans the events again to convert them."
     ),
-    **dict.fromkeys(("delay-p50", "p99-quiet", "worst-quiet", "worst-compact"), "Unknown."),
+    **dict.fromkeys(
+        ("p99-quiet", "worst-quiet"),
+        "Probably the periodic jobs, which wake together every second and then delay the requests "
+        "for some milliseconds.",
+    ),
+    **dict.fromkeys(("delay-p50", "worst-compact"), "Unknown."),
     "restart-all": (
         "Each member starts Python and imports its modules, and here all three do so at once on "
         "two cores. With a million keys, one rusd member restarts faster than etcd."
