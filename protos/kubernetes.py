@@ -2,7 +2,7 @@
 
 Field numbers and types come from the .proto files of Kubernetes' published Go modules. Field names,
 and whether empty values are omitted, come from the tags of the Go structs. Run it for each
-Kubernetes release, on a machine with Go: `python protos/kubernetes.py v0.37.4`.
+Kubernetes release, on a machine with Go: `python protos/kubernetes.py v0.38.0`.
 """
 
 import json
