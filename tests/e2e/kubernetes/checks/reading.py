@@ -7,7 +7,7 @@ from contextlib import closing
 from tests.e2e.kubernetes import objects
 from tests.e2e.kubernetes.api import MERGE_PATCH, KubeApiError
 from tests.e2e.kubernetes.control_plane import COMPACTION_INTERVAL_S, EVENT_TTL_S
-from tests.e2e.kubernetes.namespace import CheckNamespace
+from tests.e2e.kubernetes.namespace import CHECK_TIMEOUT_S, CheckNamespace
 from tests.support.members import wait_for
 
 
@@ -16,9 +16,16 @@ def watches(namespace: CheckNamespace) -> None:
     changes = 200
     namespace.apply(objects.config_map("counter", n="0"))
     counter = f"{namespace.api_path}/configmaps/counter"
-    watch_options = ("--watch", "-o=jsonpath={.data.n}{'\\n'}")
+    # kubectl watches a list from the list's revision. It watches a named object from the present,
+    # and would miss the changes between its read and its watch.
     command = namespace.plane.kubectl_command(
-        "get", "configmap/counter", "-n", namespace.name, *watch_options
+        "get",
+        "configmaps",
+        f"--namespace={namespace.name}",
+        "--field-selector=metadata.name=counter",
+        "--watch",
+        f"--request-timeout={CHECK_TIMEOUT_S}s",
+        "-o=jsonpath={.data.n}{'\\n'}",
     )
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as watch:
         assert watch.stdout is not None
