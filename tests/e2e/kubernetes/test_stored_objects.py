@@ -22,7 +22,8 @@ _COMPRESS_EVERYTHING = {
     "kind": "StorageCompressionConfiguration",
     "compressionResources": [{"resources": ["*.*"], "algorithm": "Deflate"}],
 }
-# The API server compresses only large objects, and gives a Job without labels some on each read.
+# The API server compresses only large objects. If a Job has no labels, it adds the labels of the
+# pod template on each read, without storing them.
 _METADATA = {"annotations": {"padding": "compressible" * 1000}, "labels": {"app": "web"}}
 
 
@@ -33,13 +34,13 @@ def test_yaml_of_stored_objects_matches_kubectl(tmp_path, is_compressed):
         "deployments": objects.workload("Deployment", "web"),
         "jobs": objects.job("web", completions=1),
         "pods": objects.pod("web") | {"apiVersion": "v1", "kind": "Pod"},
-        # It has no claim templates, whose kind is not stored but added on each read.
+        # The API server adds a claim template's kind on each read, so this StatefulSet has none.
         "statefulsets": objects.workload("StatefulSet", "web"),
     }
     for manifest in manifests.values():
         manifest["metadata"] |= _METADATA
     with rusd.testing.server() as store, store.client() as client:
-        url = f"http://{store.host}:{store.port}"
+        url = store.client_url
         plane = ControlPlane(built_programs(), tmp_path, Certificates.generate(tmp_path), [url])
         if is_compressed:
             (tmp_path / "compression.json").write_text(json.dumps(_COMPRESS_EVERYTHING))
