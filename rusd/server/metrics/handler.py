@@ -56,7 +56,10 @@ class MetricsHandler:
             self._start_scrape()
 
     def stop(self) -> None:
-        """Shuts the formatting thread down without waiting for it."""
+        """Shuts the formatting thread down without waiting for it. Call it once the connections
+        are closed, because the requests that wait for the next scrape get no response.
+        """
+        self._waiting_exchanges.clear()
         self._thread.shutdown(wait=False)
 
     def _start_scrape(self) -> None:

@@ -135,6 +135,22 @@ async def test_requests_during_a_scrape_share_the_next_scrape() -> None:
     handler.stop()
 
 
+async def test_stop_during_a_scrape_starts_no_further_scrape() -> None:
+    reads: list[None] = []
+
+    def read() -> float:
+        reads.append(None)
+        return 1.0
+
+    handler = MetricsHandler([family(read)], [], _fail)
+    first = RecordingExchange()
+    handler.handle(REQUEST, first)
+    handler.handle(REQUEST, RecordingExchange())
+    handler.stop()
+    assert (await wait_response(first)).status == 200
+    assert len(reads) == 1
+
+
 async def test_failing_metric_does_not_affect_later_scrapes() -> None:
     broken = [True]
     errors: list[Exception] = []
