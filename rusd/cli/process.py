@@ -4,7 +4,7 @@ import io
 import os
 import signal
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Final, NamedTuple, NoReturn
 
@@ -32,36 +32,45 @@ def prepare_streams() -> None:
 
 
 @contextmanager
-def dying_of_signals(*, with_sigterm: bool = False) -> Iterator[None]:
-    """Unwinds the block on SIGINT, and then kills the process with that signal. `with_sigterm`
-    treats SIGTERM in the same way, for a block that must report how far it got.
+def dying_of_signals(*, deferred: bool = False) -> Iterator[Callable[[], None]]:
+    """Unwinds the block on SIGINT, and then kills the process with that signal.
 
     A shell stops its script only if the command has died of Ctrl-C, not if it has merely exited. A
     second signal skips the cleanup.
+
+    `deferred` is for a block that must report how far it got. SIGTERM is then treated in the same
+    way, and the block unwinds only when it calls the yielded function. A handler that raises by
+    itself can leave a lock held, such as a `Future`'s, which a worker thread then waits for.
     """
     received: list[int] = []
 
-    def unwind(number: int, _frame: object) -> None:
+    def unwind_if_signalled() -> None:
+        if received:
+            sys.exit(_SIGNAL_STATUS_BASE + received[0])
+
+    def handle(number: int, _frame: object) -> None:
         received.append(number)
         signal.signal(number, signal.SIG_DFL)
-        sys.exit(_SIGNAL_STATUS_BASE + number)
+        if not deferred:
+            unwind_if_signalled()
 
     previous = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
     # A shell script's background jobs start with SIGINT ignored. Keep ignoring it in that case.
     if previous[signal.SIGINT] != signal.SIG_IGN:
-        signal.signal(signal.SIGINT, unwind)
+        signal.signal(signal.SIGINT, handle)
     # As PID 1 of a container, the process gets only the signals that it handles. Without a handler,
     # SIGTERM would not stop it.
-    if with_sigterm or os.getpid() == 1:
-        signal.signal(signal.SIGTERM, unwind)
+    if deferred or os.getpid() == 1:
+        signal.signal(signal.SIGTERM, handle)
     try:
-        yield
+        yield unwind_if_signalled
     finally:
-        if received:
-            die_of(received[0])
-        if with_sigterm:
+        # The handlers are restored first, or a deferred signal could arrive after the last check.
+        if deferred and not received:
             for number, handler in previous.items():
                 signal.signal(number, handler)
+        if received:
+            die_of(received[0])
 
 
 def die_of(number: int) -> NoReturn:

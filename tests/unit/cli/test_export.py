@@ -8,6 +8,7 @@ import random
 import re
 import signal
 import subprocess
+import sys
 
 import pytest
 import yaml
@@ -334,6 +335,42 @@ def test_interrupted_apply_says_what_it_wrote_and_a_second_run_finishes(keys, tm
     assert f"up to {max(written).decode()};" in error
     assert keys.ctl("apply", file, "--yes").stdout.endswith(f"wrote {10_000 - len(written)} keys\n")
     keys.ctl("apply", file, "--dry-run")
+
+
+SIGNAL_INSIDE_A_FUTURE = """
+import signal, sys, threading
+from concurrent.futures import Future
+from rusd.cli import main
+
+def signal_once_locked(frame, event, _):
+    if event == "c_return" and frame.f_code is threading.Condition.__enter__.__code__:
+        caller = frame.f_back
+        if caller.f_code is Future.result.__code__ and caller.f_locals["self"]._state == "RUNNING":
+            sys.setprofile(None)
+            signal.raise_signal(signal.SIGTERM)
+
+sys.setprofile(signal_once_locked)
+main()
+"""
+
+
+@pytest.mark.medium
+def test_apply_ends_if_a_signal_arrives_while_it_holds_a_lock(keys):
+    """A handler that raises at that point would keep the lock from the thread that writes."""
+    text = document("/h/", *(f"/h/{each:04}: a" for each in range(1000)))
+    command = [sys.executable, "-c", SIGNAL_INSIDE_A_FUTURE, "ctl", *keys.flags, "apply", "-"]
+    ended = subprocess.run(
+        [*command, "--yes", "--max-txn-ops=1"],
+        input=text,
+        text=True,
+        capture_output=True,
+        timeout=60,
+        check=False,
+    )
+    written = len(keys.values(b"/h/"))
+    assert ended.returncode == -signal.SIGTERM
+    assert 0 < written < 1000
+    assert f"interrupted: wrote {written} of 1000 keys" in ended.stderr
 
 
 @pytest.mark.medium

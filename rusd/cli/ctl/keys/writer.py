@@ -1,7 +1,7 @@
 """Shows a plan, asks for confirmation, and writes it in guarded transactions."""
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Final, NamedTuple
 
@@ -66,8 +66,8 @@ def carry_out(session: CommandSession, plan: Plan, options: PlanOptions, questio
     if not options.yes:
         session.confirm(question)
         writer.check_guards()
-    with dying_of_signals(with_sigterm=True):
-        writer.write()
+    with dying_of_signals(deferred=True) as unwind_if_signalled:
+        writer.write(unwind_if_signalled)
 
 
 class _GuardedWriter:
@@ -92,20 +92,10 @@ class _GuardedWriter:
                 raise self._changed_error()
             progress.advance(len(actions))
 
-    def write(self) -> None:
+    def write(self, unwind_if_signalled: Callable[[], None]) -> None:
         """Writes the plan. However it ends early, it says what has been written."""
-        progress = Progress("writing", self._plan.write_count)
         try:
-            # One transaction is on its way while the next is built. Leaving the block waits for it,
-            # also after a signal, so that the report is exact.
-            with ThreadPoolExecutor(1) as thread:
-                sending: Future[int] | None = None
-                for batch in _batches(self._plan.writes(), self._max_ops):
-                    if sending is not None:
-                        progress.advance(sending.result())
-                    sending = thread.submit(self._send, batch)
-                if sending is not None:
-                    sending.result()
+            self._send_batches(unwind_if_signalled)
         except CtlRequestError as error:
             remedy = ""
             if error.is_rejection:
@@ -118,6 +108,25 @@ class _GuardedWriter:
         except BaseException:
             click.echo(f"interrupted: {self._report()}", err=True)
             raise
+
+    def _send_batches(self, unwind_if_signalled: Callable[[], None]) -> None:
+        progress = Progress("writing", self._plan.write_count)
+        try:
+            # One transaction is on its way while the next is built. Leaving the block waits for it,
+            # also after a signal, so that the report is exact.
+            with ThreadPoolExecutor(1) as thread:
+                sending: Future[int] | None = None
+                for batch in _batches(self._plan.writes(), self._max_ops):
+                    if sending is not None:
+                        progress.advance(sending.result())
+                    unwind_if_signalled()
+                    sending = thread.submit(self._send, batch)
+                if sending is not None:
+                    sending.result()
+        finally:
+            # A signal replaces the last transaction's error, because the process dies before an
+            # error is printed.
+            unwind_if_signalled()
 
     def _send(self, batch: _Batch) -> int:
         # A transaction that fails, for example with a timeout, may still be applied.
