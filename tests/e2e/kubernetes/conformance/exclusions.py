@@ -25,6 +25,7 @@ EXCLUDED_TESTS: Final[Mapping[str, tuple[str, ...]]] = {
         r"should serve a basic image on each replica ",
         r"ServiceAccountIssuerDiscovery ",
         r"Kubectl client (Guestbook|Update Demo) ",
+        r"WebSocket streaming port forwarding ",
     ),
     "read a container's output, or run a command in it": (
         r"node\] (ConfigMap|Secrets) should be consumable ",
@@ -32,6 +33,7 @@ EXCLUDED_TESTS: Final[Mapping[str, tuple[str, ...]]] = {
         r"node\] (Security Context|Sysctls|Variable Expansion) ",
         r"Pods should (contain environment variables|support) ",
         r"Kubectl (logs|client Kubectl expose) ",
+        r"WebSocket streaming should (attach|exec) ",
         r"StatefulSetBasic\] (Burst scaling|Scaling should|should perform rolling updates) ",
     ),
     "need a kubelet to probe, resize, reject or report on a pod": (
