@@ -1,16 +1,21 @@
 """Each check of the chaos test passes a correct run, and fails a wrong one."""
 
+import subprocess
+import sys
 import time
 from collections.abc import Iterator
+from pathlib import Path
 from unittest.mock import Mock, patch
 
 import pytest
 
+import rusd
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.kv_pb2 import Event, KeyValue
 from tests.support.cluster.chaos.history import ChaosHistory, LockHold, lock_problems
 from tests.support.cluster.chaos.resources import levels_off
 from tests.support.cluster.chaos.run import ChaosRun, CheckList
+from tests.support.upgrade.next_release import NEXT_VERSION, relabel_as_next_release
 
 _KEY = b"/registry/a"
 _OLD = KeyValue(key=_KEY, value=b"old", mod_revision=2)
@@ -131,3 +136,12 @@ def test_availability_check_allows_only_the_election_timeout_after_a_lost_leader
     with patch("time.monotonic", return_value=100.5):
         run._availability.expect_failover(Mock(leader_term=lambda: leader_term))
     assert any(run._availability_problems(seconds)) != passes
+
+
+@pytest.mark.medium
+def test_release_that_the_chaos_test_upgrades_to_can_be_built(tmp_path: Path) -> None:
+    """It is made by editing the source text, so a change of the source can break it."""
+    relabel_as_next_release(Path(rusd.__file__).parents[1], tmp_path)
+    program = "import rusd.peers.bootstrap_client; print(rusd.__version__)"
+    shown = subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, text=True)
+    assert shown.strip() == NEXT_VERSION

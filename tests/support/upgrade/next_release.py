@@ -113,7 +113,7 @@ def relabel_as_next_release(build: Path, directory: Path) -> None:
     for library in build.glob("*.so"):
         shutil.copy(library, directory)
     # Only this client relies on defaults, in which mypyc has inlined the previous level.
-    hello = "Hello(ConnectionType.ASK,"
+    hello = "hello = Hello(ConnectionType.ASK,"
     edit = "rusd/peers/bootstrap_client.py", hello, f"{hello} level={MAX_FEATURE_LEVEL + 1},"
     _edit_sources(directory, (edit,), "")
 
