@@ -107,7 +107,7 @@ def _pod_status(pod: KubeObject, completes: bool) -> KubeObject:
         "podIPs": [{"ip": f"10.244.{number >> 8}.{number & 255}"}],
         "conditions": [
             {"type": name, "status": ready, "lastTransitionTime": now}
-            for name in ("Initialized", "ContainersReady", "Ready")
+            for name in ("PodReadyToStartContainers", "Initialized", "ContainersReady", "Ready")
         ],
         "containerStatuses": [
             {
