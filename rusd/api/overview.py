@@ -78,7 +78,7 @@ class ClusterStatusService:
         self.checks = CheckRunner(diagnostics)
         """Runs the checks of this member's report."""
         self.certificate_expiry: Callable[[], int] = lambda: 0
-        """Returns `Report.certificate_expiry`. The listeners set it if the member uses TLS."""
+        """Returns `Report.certificate_expiry`. The listeners set it."""
         self._snapshot_service = snapshot_service
         self._finalizer = finalizer
         self._feature_level = feature_level

@@ -63,7 +63,7 @@ class Job:
         return ()
 
     def finding_sources(self) -> Sequence[FindingSource]:
-        """Returns the job's checks, if they are several or read a disk. Called once."""
+        """Returns the job's checks, if they are several or read a disk."""
         return [self.findings]
 
     def metrics(self) -> Sequence[MetricFamily]:

@@ -1,6 +1,7 @@
 """The `rusd doctor` checks that a member runs on its own disk, data and flags.
 
-Each function is a `FindingSource` once `MemberChecks` has bound its arguments.
+Each function is a `FindingSource` once `MemberChecks` or `CertificateChecks` has bound its
+arguments.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -20,7 +21,7 @@ from rusd.maintenance.diagnostics import (
     Severity,
     display_name,
 )
-from rusd.maintenance.job import MemberJob, Parts
+from rusd.maintenance.job import Job, MemberJob, Parts
 from rusd.maintenance.revision_times import RevisionTimeIndex
 from rusd.maintenance.space_quota import NEAR_QUOTA_FRACTION, SpaceQuotaMonitor
 from rusd.mvcc.store.keyspace import Keyspace
@@ -32,9 +33,11 @@ from rusd.peers.keys import KeyRing
 from rusd.peers.transport import PeerTransport
 from rusd.raft.raw_node import RawNode
 from rusd.runtime.files import list_directory
+from rusd.runtime.metric_family import MetricFamily, gauge
 from rusd.runtime.shell import quote_word
 from rusd.statemachine.membership import Membership
 from rusd.tls.errors import CA_RENEWAL_ADVICE
+from rusd.tls.listeners import TlsEndpoints
 
 _MAX_UNCOMPACTED_AGE_S: Final = 24 * 3600
 
@@ -61,6 +64,35 @@ class MemberChecks(MemberJob):
             partial(check_peer_urls, config, self._peers, membership),
             partial(check_links, config, self._links, self._peers, membership),
             partial(check_peer_auth, config, self._auth, self._keys),
+        ]
+
+
+class CertificateChecks(Job):
+    """Reports the expiry of the member's certificates, and TLS files that it cannot use."""
+
+    def __init__(self, tls: TlsEndpoints) -> None:
+        super().__init__()
+        self._tls = tls
+
+    def finding_sources(self) -> list[FindingSource]:
+        tls = self._tls
+        if tls.expiry is None:
+            return []
+        return [
+            partial(check_certificates, tls.expiry.expiring),
+            partial(check_ca_renewals, tls.ca_problems),
+            partial(check_tls_reloads, tls.reload_errors),
+        ]
+
+    def metrics(self) -> list[MetricFamily]:
+        expiry = self._tls.expiry
+        return [
+            gauge(
+                "rusd_certificate_expiry_timestamp_seconds",
+                "Unix time at which each of this member's certificates expires, by file.",
+                lambda: {} if expiry is None else expiry.expiry_times(),
+                ("file",),
+            )
         ]
 
 

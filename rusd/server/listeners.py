@@ -3,24 +3,20 @@
 import asyncio
 from collections.abc import Mapping
 from dataclasses import replace
-from functools import partial
 from socket import socket
 from typing import TYPE_CHECKING, Final
 
-from rusd.api.bug_report import LocalReportServer
 from rusd.api.http.debug_vars import debug_vars_handler
 from rusd.api.http.router import HttpRouter, handle_version
 from rusd.auth.simple_tokens import DEFAULT_TOKEN_TTL_S, SimpleTokens
 from rusd.auth.token_provider import TokenProviderFactory
 from rusd.config import Config
-from rusd.maintenance.finding_log import FindingLog
-from rusd.maintenance.member_checks import check_ca_renewals, check_certificates, check_tls_reloads
 from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import standard_logger
 from rusd.runtime.memory_plan import plan_memory
 from rusd.runtime.metric_family import MetricFamily
-from rusd.runtime.tasks import PeriodicTask
 from rusd.server.http_handlers import client_http_handler, monitoring_handler
+from rusd.server.jobs import ListenerParts
 from rusd.server.member import Member
 from rusd.server.metrics.disk import disk_families, free_space_family
 from rusd.server.metrics.grpc import GrpcMetrics, health_check_families
@@ -43,7 +39,6 @@ if TYPE_CHECKING:
 
 _DRAIN_TIMEOUT_S: Final = 5.0
 """How long in-flight calls may continue during a graceful shutdown."""
-_MEMORY_LIMIT_POLL_INTERVAL_S: Final = 5.0
 
 
 class Listeners:
@@ -72,7 +67,15 @@ class Listeners:
         self._services = services = Services(
             member, config, log, None if tracing is None else tracing.trace_calls
         )
-        self._list_jobs(member, services)
+        services.cluster_status.certificate_expiry = tls.next_expiry
+        member.add_listener_jobs(
+            ListenerParts(
+                tls=tls,
+                status=services.cluster_status,
+                prefix_quotas=services.prefix_quotas,
+                follow_memory_limit=services.follow_memory_limit,
+            )
+        )
         self._metrics_handler = MetricsHandler(
             self._metric_families(),
             [*process_families(), free_space_family(_data_directories(config))],
@@ -116,33 +119,6 @@ class Listeners:
         self._metrics_server = Server(
             (), monitoring_handler(config, monitoring_routes), limits, server.log
         )
-
-    def _list_jobs(self, member: Member, services: Services) -> None:
-        """Adds the jobs that need the services or the TLS endpoints to the member's list."""
-        at_start = member.jobs.at_start
-        status = services.cluster_status
-        replica = member.consensus.replica
-        tls = self._tls
-        log = self._log
-        poll = services.follow_memory_limit
-        at_start(PeriodicTask(_MEMORY_LIMIT_POLL_INTERVAL_S, poll, run_at_start=True))
-        at_start(LocalReportServer(member.jobs.parts, status.fetch_members))
-        quotas = services.prefix_quotas.read_statuses
-        at_start(
-            FindingLog(status.checks, status.fetch_members, quotas, lambda: replica.is_leader, log)
-        )
-        if tls.expiry is not None:
-            # Imported here because a member without TLS does not need the certificate libraries.
-            from rusd.maintenance.trust_monitor import TrustMonitor
-
-            monitor = TrustMonitor(
-                self._config, tls, member.consensus.peers, member.storage.membership, log
-            )
-            status.certificate_expiry = tls.expiry.next_expiry
-            member.diagnostics.extend(at_start(monitor).finding_sources())
-            member.diagnostics.append(partial(check_certificates, tls.expiry.expiring))
-            member.diagnostics.append(partial(check_ca_renewals, tls.ca_problems))
-            member.diagnostics.append(partial(check_tls_reloads, tls.reload_errors))
 
     def _record_missed_logins(self) -> None:
         """Accepts the auth tokens that were issued while this member was down, as etcd does.
@@ -191,7 +167,7 @@ class Listeners:
                 consensus.snapshot_receiver.transfers,
             ),
             *health_check_families(services.health_checks),
-            *listener_families(self._fd_budget, self._tls.expiry),
+            *listener_families(self._fd_budget),
             *[family for extension in member.extensions for family in extension.metrics()],
         ]
 

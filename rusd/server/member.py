@@ -36,7 +36,7 @@ from rusd.server.condition_table import condition_table
 from rusd.server.consensus import Consensus
 from rusd.server.extension import Extension
 from rusd.server.extension_guards import ArchiveGuard, guard_role
-from rusd.server.jobs import BackgroundJobs
+from rusd.server.jobs import BackgroundJobs, ListenerParts
 from rusd.server.jobs import ShutdownCallbacks as ShutdownCallbacks
 from rusd.server.opening import apply_plan, plan_start
 from rusd.server.storage import Storage
@@ -127,15 +127,24 @@ class Member:
         table += [each for extension in extensions for each in extension.conditions()]
         self.conditions = Conditions(table, storage.membership.local_id)
         self.conditions.inform(consensus.leadership)
-        self.diagnostics: list[FindingSource] = [
-            self.conditions.findings,
-            *jobs.finding_sources(),
-            *[extension.findings for extension in extensions],
-        ]
+        self.diagnostics = self._finding_sources()
         """The functions that check this member for problems, whose findings `rusd doctor` and the
         web console show.
         """
         self._exit_stack = opened.pop_all()
+
+    def _finding_sources(self) -> list[FindingSource]:
+        return [
+            self.conditions.findings,
+            *self.jobs.finding_sources(),
+            *[extension.findings for extension in self.extensions],
+        ]
+
+    def add_listener_jobs(self, listeners: ListenerParts) -> None:
+        """Creates the jobs that need the member's listeners. Call it before `start`."""
+        self.jobs.list_listener_jobs(listeners)
+        # The list is changed in place, because the status service already has it.
+        self.diagnostics[:] = self._finding_sources()
 
     def start(self) -> None:
         """Starts the background jobs. The member does not need a leader yet."""

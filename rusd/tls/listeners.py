@@ -45,6 +45,10 @@ class TlsEndpoints(NamedTuple):
         """Returns the open connections of the clients that have presented a certificate."""
         return [] if self.clients is None else self.clients.verifier.connections.certified()
 
+    def next_expiry(self) -> int:
+        """Returns the Unix time at which the first certificate expires, or 0 if there is none."""
+        return 0 if self.expiry is None else self.expiry.next_expiry()
+
     def ca_problems(self) -> list[str]:
         """Returns the `TrustStore.problems` of the client and the peer endpoint."""
         stores = [each.verifier.trust for each in (self.clients, self.dialer) if each is not None]
