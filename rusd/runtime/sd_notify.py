@@ -1,11 +1,20 @@
-"""Notifies systemd that the member is ready or stopping: sd_notify(3) without libsystemd."""
+"""Notifies systemd that the member waits, is ready or stops: sd_notify(3) without libsystemd."""
 
 import os
 import socket
+from contextlib import suppress
 from typing import Final
+
+from rusd.runtime.terminal import escape_unprintable
 
 READY: Final = "READY=1"
 STOPPING: Final = "STOPPING=1"
+WAITING_FOR_OPERATOR: Final = "waiting for the operator: "
+"""The beginning of the status of a wait that may not end by itself. `rusd init` and `rusd join`
+look for it, because a status has no field for a code.
+"""
+_MAX_STATUS_BYTES: Final = 4000
+"""systemd ignores a message of more than 4,096 bytes."""
 
 
 def sd_notify(state: str) -> None:
@@ -21,6 +30,16 @@ def sd_notify(state: str) -> None:
         # stall the member.
         sender.setblocking(False)  # noqa: FBT003
         sender.sendto(state.encode(), socket_address(address))
+
+
+def notify_wait(reason: str, *, needs_operator: bool = False) -> None:
+    """Sets the status that `systemctl status` shows. An empty `reason` clears it."""
+    prefix = WAITING_FOR_OPERATOR if needs_operator else "starting: "
+    # A line break would begin another assignment, such as READY=1.
+    status = escape_unprintable(prefix + reason if reason else "")
+    # The log has the reason too, and reports a broken socket when the member is ready.
+    with suppress(OSError):
+        sd_notify(f"STATUS={status.encode()[:_MAX_STATUS_BYTES].decode(errors='ignore')}")
 
 
 def socket_address(address: str) -> str:

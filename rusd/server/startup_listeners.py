@@ -11,6 +11,7 @@ from rusd.config import Config
 from rusd.membership.decision import Wait
 from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import standard_logger
+from rusd.runtime.sd_notify import notify_wait
 from rusd.server.http_handlers import monitoring_handler
 from rusd.server.ports import client_addresses, serve_at
 from rusd.server.server_limits import server_limits
@@ -34,7 +35,7 @@ class StartupListeners:
     connections queue in the kernel, as with etcd, so a script may send a request once the port is
     open. After that time, the ports serve the health checks, but close gRPC connections before they
     are established, so that clients use other members at once. If the wait needs an operator, gRPC
-    calls fail with its reason instead.
+    calls fail with its reason instead. systemd gets the reason of every wait.
     """
 
     def __init__(self, config: Config, tls: TlsEndpoints, log: Logger) -> None:
@@ -65,11 +66,14 @@ class StartupListeners:
         OSError.
         """
         self._current_wait = Wait("the member is starting; see /health")
+        notify_wait("waiting for a leader, and catching up with it")
         await self.serve_clients(pages)
 
     async def on_wait(self, wait: Wait) -> None:
         """Records why the process is waiting, and lets connections queue. Raises OSError."""
         has_changed = wait.needs_attention != self._current_wait.needs_attention
+        if wait != self._current_wait:
+            notify_wait(wait.reason, needs_operator=wait.needs_attention)
         self._current_wait = wait
         self._listen()
         if has_changed:
@@ -113,8 +117,10 @@ class StartupListeners:
 
     def close(self) -> None:
         """Closes the client sockets that were bound during startup. The member's listeners are not
-        affected, because they use duplicates of the file descriptors.
+        affected, because they use duplicates of the file descriptors. The wait has ended.
         """
+        if self._current_wait.reason:
+            notify_wait("")
         while self.sockets:
             self.sockets.popitem()[1].close()
 

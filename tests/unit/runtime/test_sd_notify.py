@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from rusd.runtime.sd_notify import READY, STOPPING, sd_notify
+from rusd.runtime.sd_notify import READY, STOPPING, WAITING_FOR_OPERATOR, notify_wait, sd_notify
 from tests.support.members import Member, rusd_command
 
 _TIMEOUT_S = 60.0
@@ -23,18 +23,57 @@ def notify_socket(tmp_path: Path) -> Iterator[socket.socket]:
         yield listener
 
 
+def _next_state(listener: socket.socket) -> bytes:
+    """Returns the next message except for statuses, which a member sends if its start is slow."""
+    while (message := listener.recv(4096)).startswith(b"STATUS="):
+        pass
+    return message
+
+
 def test_member_notifies_ready_and_stopping(notify_socket: socket.socket, tmp_path: Path) -> None:
     environment = {"NOTIFY_SOCKET": notify_socket.getsockname()}
     member = Member(rusd_command(), tmp_path / "member", environment=environment)
     try:
         member.launch()
-        assert notify_socket.recv(4096) == READY.encode()
+        assert _next_state(notify_socket) == READY.encode()
         socket.create_connection((member.host, member.port), _TIMEOUT_S).close()
         member.terminate()
-        assert notify_socket.recv(4096) == STOPPING.encode()
+        assert _next_state(notify_socket) == STOPPING.encode()
         member.wait_exit()
     finally:
         member.close()
+
+
+def test_waiting_member_notifies_its_reason_and_clears_it(
+    notify_socket: socket.socket, tmp_path: Path
+) -> None:
+    archive = tmp_path / "archive"
+    archive.symlink_to(archive)
+    member = Member(
+        rusd_command(),
+        tmp_path / "member",
+        flags=[f"--archive-url=file://{archive}"],
+        environment={"NOTIFY_SOCKET": notify_socket.getsockname()},
+    )
+    try:
+        member.launch()
+        status = notify_socket.recv(4096).decode()
+        assert status.startswith(f"STATUS={WAITING_FOR_OPERATOR}not bootstrapping an empty cluster")
+        archive.unlink()
+        messages = list(iter(lambda: notify_socket.recv(4096), READY.encode()))
+        assert messages[-1] == b"STATUS="
+    finally:
+        member.close()
+
+
+def test_status_is_one_line_that_systemd_accepts(
+    notify_socket: socket.socket, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("NOTIFY_SOCKET", notify_socket.getsockname())
+    notify_wait("a\nREADY=1" + "é" * 4096)
+    message = notify_socket.recv(1 << 16)
+    assert len(message) <= 4096
+    assert message.decode().startswith("STATUS=starting: a\\nREADY=1é")
 
 
 def test_missing_notify_socket_does_not_stop_the_member(tmp_path: Path) -> None:
