@@ -139,7 +139,7 @@ class Machine:
         # Safety: these would be the keys of an operator's own PKI.
         if self.stored_state() is None and list_directory(self.pki.path, "*.key"):
             raise self.foreign_files_error(self.pki.path)
-        if self.uses_systemd and (foreign := systemd.check()):
+        if self.uses_systemd and (foreign := systemd.check(settings)):
             raise self.foreign_files_error(foreign)
         _check_ports(config)
 
@@ -212,7 +212,7 @@ class Machine:
         stored, _ = read_entries(str(self.config_file))
         data_dir = Path(stored.get("data-dir", self.data_dir))
         if self.uses_systemd:
-            return systemd.install_and_start(data_dir, stored.get("wal-dir", ""))
+            return systemd.install_and_start(stored)
         try:
             os.close(lock_directory(data_dir))
         except DirectoryInUseError:
