@@ -204,7 +204,10 @@ groups:
           runbook: docs/operations/runbooks.md#diskfullsoon
 
       - alert: CertificateExpiresSoon
-        expr: rusd_certificate_expiry_timestamp_seconds - time() < 30 * 24 * 3600
+        # A member of 0.4.0 or earlier does not export its warning period.
+        expr: |
+          rusd_certificate_expiry_timestamp_seconds - time()
+          < (rusd_certificate_warning_seconds or 0 * rusd_certificate_expiry_timestamp_seconds + 30 * 24 * 3600)
         labels:
           severity: warning
         annotations:

@@ -5,12 +5,16 @@ arguments.
 """
 
 from collections.abc import Callable, Iterable, Iterator
-from functools import partial
+from contextlib import suppress
+from dataclasses import replace
+from functools import lru_cache, partial
+from math import inf
 from pathlib import Path
 from typing import Final
 
 from rusd.auth.store import AuthStore
-from rusd.config import Config
+from rusd.config import Config, ConfigError
+from rusd.config.file import read_entries
 from rusd.config.url import is_loopback_host
 from rusd.maintenance.diagnostics import (
     DiskReadingSource,
@@ -57,6 +61,7 @@ class MemberChecks(MemberJob):
         return [
             partial(check_history, self._replica.raw, membership),
             DiskReadingSource(DoctorCheck.QUARANTINE, partial(check_quarantine, config)),
+            DiskReadingSource(DoctorCheck.RESTART, partial(check_config_file, config)),
             partial(check_fsync_flag, config),
             partial(check_space_quota, self._quota, self._role),
             partial(check_compaction, config, self._keyspace, self._times, self._role, now),
@@ -70,9 +75,19 @@ class MemberChecks(MemberJob):
 class CertificateChecks(Job):
     """Reports the expiry of the member's certificates, and TLS files that it cannot use."""
 
-    def __init__(self, tls: TlsEndpoints) -> None:
+    def __init__(self, config: Config, tls: TlsEndpoints) -> None:
         super().__init__()
         self._tls = tls
+        self._lifetime_s = inf
+        """The lifetime of the certificates that the member renews, which `rusd init` has fixed."""
+        if tls.expiry is not None and tls.expiry.self_renewed:
+            # Imported here because a member without TLS does not need the certificate libraries.
+            from rusd.pki.directory import PkiDirectory
+            from rusd.pki.state import PkiError
+
+            # The PKI's own finding reports an unusable file. The warnings then come early.
+            with suppress(OSError, PkiError):
+                self._lifetime_s = PkiDirectory(Path(config.pki_dir)).load().member_lifetime_s
 
     def finding_sources(self) -> list[FindingSource]:
         tls = self._tls
@@ -80,6 +95,7 @@ class CertificateChecks(Job):
             return []
         return [
             partial(check_certificates, tls.expiry.expiring),
+            partial(check_own_renewals, partial(tls.expiry.overdue, self._lifetime_s)),
             partial(check_ca_renewals, tls.ca_problems),
             partial(check_tls_reloads, tls.reload_errors),
         ]
@@ -92,7 +108,13 @@ class CertificateChecks(Job):
                 "Unix time at which each of this member's certificates expires, by file.",
                 lambda: {} if expiry is None else expiry.expiry_times(),
                 ("file",),
-            )
+            ),
+            gauge(
+                "rusd_certificate_warning_seconds",
+                "How long before its expiry a certificate needs attention, by file.",
+                lambda: {} if expiry is None else expiry.warning_periods(self._lifetime_s),
+                ("file",),
+            ),
         ]
 
 
@@ -133,6 +155,27 @@ def check_quarantine(config: Config) -> Iterator[Finding]:
             "It may hold writes that the cluster lacks. Find the cause in the member's log, then "
             "move the directory elsewhere, or delete it if you are sure that it is not needed",
         )
+
+
+def check_config_file(config: Config) -> Iterator[Finding]:
+    """Reports the keys that have no effect in the configuration file, as it is on disk now."""
+    if not (path := config.config_file):
+        return
+    try:
+        notices = _ignored_keys(path, Path(path).read_bytes())
+    except (ConfigError, OSError):
+        return  # `LockoutChecks` reports such a file, with which the member would not start
+    for notice in notices:
+        remedy = (
+            "Correct the key and restart the member, or remove it. `rusd --help-all` lists them"
+        )
+        yield Finding(DoctorCheck.RESTART, Severity.WARNING, notice, remedy)
+
+
+@lru_cache(maxsize=1)
+def _ignored_keys(path: str, _content: bytes) -> list[str]:
+    """Returns the warnings of a configuration file, which is parsed only if it has changed."""
+    return read_entries(path)[1]
 
 
 def check_fsync_flag(config: Config) -> Iterator[Finding]:
@@ -246,13 +289,19 @@ def check_peer_urls(
     registered = ", ".join(own.peerURLs)
     flags = sorted(url.text for url in config.initial_advertise_peer_urls)
     if config.has_explicit_peer_urls and flags != sorted(own.peerURLs):
+        remedy = (
+            "Correct --initial-advertise-peer-urls or, while the cluster has a quorum, run "
+            "`rusd ctl member update`"
+        )
+        if config.pki_dir:
+            address = quote_word(config.initial_advertise_peer_urls[0].host)
+            remedy = f"Run `rusd move --address {address}` on that machine"
         yield Finding(
             DoctorCheck.PEER_URLS,
             Severity.WARNING,
             f"its flags advertise the peer URL {', '.join(flags)}, but it is registered with "
             f"{registered}: it cannot rejoin after a disk loss",
-            "Correct --initial-advertise-peer-urls or, while the cluster has a quorum, run "
-            "`rusd ctl member update`",
+            remedy,
         )
     if peers.is_undialable and (failure := peers.tls_failure()):
         yield Finding(
@@ -342,6 +391,12 @@ def check_certificates(expiring: Callable[[], Iterable[tuple[str, bool]]]) -> It
         severity = Severity.CRITICAL if has_expired else Severity.WARNING
         remedy = "Renew the certificate; the file is reloaded without a restart"
         yield Finding(DoctorCheck.CERTIFICATES, severity, message, remedy)
+
+
+def check_own_renewals(overdue: Callable[[], Iterable[tuple[str, bool]]]) -> Iterator[Finding]:
+    """Like `check_certificates`, for the certificates that the member renews by itself."""
+    remedy = "Correct what the member's log says about its certificates. It keeps trying"
+    return (replace(each, remedy=remedy) for each in check_certificates(overdue))
 
 
 def check_ca_renewals(problems: Callable[[], Iterable[str]]) -> Iterator[Finding]:

@@ -6,11 +6,16 @@ from datetime import UTC, datetime
 from typing import Final
 
 from rusd.runtime.log import Logger
+from rusd.runtime.time_format import format_utc_time
 from rusd.tls.reload import FileReloader, read_certificates
 
 _SECONDS_PER_DAY: Final = 24 * 3600.0
 _WARN_BEFORE_EXPIRY_DAYS: Final = 30
 """A daily warning is logged for a certificate that expires within this many days."""
+_OVERDUE_FRACTION: Final = 0.25
+"""A member renews its own certificate when half of the lifetime remains. With only this part left,
+several attempts have failed.
+"""
 
 
 class CertExpiryMonitor:
@@ -19,11 +24,19 @@ class CertExpiryMonitor:
     """
 
     def __init__(
-        self, files: Iterable[str], reload_errors: Callable[[], list[str]], log: Logger
+        self,
+        files: Iterable[str],
+        reload_errors: Callable[[], list[str]],
+        log: Logger,
+        self_renewed: Iterable[str] = (),
     ) -> None:
         """Reads the expiry times of the certificate `files`, and starts the daily check. Raises
         TlsError if a file cannot be read. `reload_errors` is that of `TlsEndpoints`.
+
+        The member itself renews the files in `self_renewed`. Their whole lifetime may be shorter
+        than 30 days, so `overdue` reports them, and `expiring` and the daily check do not.
         """
+        self.self_renewed = frozenset(self_renewed)
         self._files = sorted({*files} - {""})
         self._log = log
         self._expiry_times = FileReloader(self._read_expiry_times, self._files, log)
@@ -53,14 +66,32 @@ class CertExpiryMonitor:
 
     def expiring(self) -> Iterator[tuple[str, bool]]:
         """Yields (warning message, whether it has already expired) for each certificate that has
-        expired or expires within 30 days.
+        expired or expires within 30 days, and that an operator must renew.
         """
         now = datetime.now(UTC).timestamp()
         for (file,), expires_at in self.expiry_times().items():
             days = int((expires_at - now) // _SECONDS_PER_DAY)
-            if days < _WARN_BEFORE_EXPIRY_DAYS:
+            if days < _WARN_BEFORE_EXPIRY_DAYS and file not in self.self_renewed:
                 when = f"expires in {days} days" if days >= 0 else "has expired"
                 yield f"the certificate {file} {when}", days < 0
+
+    def warning_periods(self, lifetime_s: float) -> dict[tuple[str, ...], float]:
+        """Returns for how many seconds before its expiry each certificate is reported, keyed as in
+        `expiry_times`. `lifetime_s` is the lifetime of the self-renewed ones.
+        """
+        usual_s = _WARN_BEFORE_EXPIRY_DAYS * _SECONDS_PER_DAY
+        own_s = min(usual_s, _OVERDUE_FRACTION * lifetime_s)
+        return {(file,): own_s if file in self.self_renewed else usual_s for file in self._files}
+
+    def overdue(self, lifetime_s: float) -> Iterator[tuple[str, bool]]:
+        """Like `expiring`, for the certificates that the member should have renewed by now."""
+        now = datetime.now(UTC).timestamp()
+        periods = self.warning_periods(lifetime_s)
+        for (file,), expires_at in self.expiry_times().items():
+            if file in self.self_renewed and expires_at - now < periods[file,]:
+                has_expired = expires_at < now
+                when = "has expired" if has_expired else f"expires at {format_utc_time(expires_at)}"
+                yield f"the certificate {file} was not renewed, and {when}", has_expired
 
     def _warn_daily(self) -> None:
         """Logs a warning for each certificate that expires soon, and repeats after a day."""

@@ -3,6 +3,7 @@ uses TLS.
 """
 
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from rusd.config import Config
@@ -91,7 +92,17 @@ def setup_tls(config: Config, log: Logger) -> TlsEndpoints:
     from rusd.tls.expiry import CertExpiryMonitor
 
     validate_tls_flags(config)
-    files = config.cert_file, config.client_cert_file, config.peer_cert_file
+    files = (
+        config.cert_file,
+        config.client_cert_file,
+        config.peer_cert_file,
+        config.peer_client_cert_file,
+    )
     endpoints = TlsEndpoints(setup_client_tls(config, log), *setup_peer_tls(config, log))
-    expiry = CertExpiryMonitor((*files, config.peer_client_cert_file), endpoints.reload_errors, log)
+    own = [
+        each
+        for each in (config.cert_file, config.peer_cert_file)
+        if config.pki_dir and Path(each).parent == Path(config.pki_dir)
+    ]
+    expiry = CertExpiryMonitor(files, endpoints.reload_errors, log, own)
     return endpoints._replace(expiry=expiry)

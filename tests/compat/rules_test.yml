@@ -224,6 +224,21 @@ tests:
               summary: 'a: the certificate a.crt expires in 29d 23h 0m 0s'
               runbook: docs/operations/runbooks.md#certificateexpiressoon
 
+  - name: a certificate of four hours that its member fails to renew
+    interval: 1m
+    input_series:
+      - {series: 'rusd_certificate_expiry_timestamp_seconds{job="rusd",instance="a",file="a.crt"}', values: '14400x240'}
+      - {series: 'rusd_certificate_warning_seconds{job="rusd",instance="a",file="a.crt"}', values: '3600x240'}
+    alert_rule_test:
+      - {eval_time: 3h, alertname: CertificateExpiresSoon}
+      - eval_time: 3h30m
+        alertname: CertificateExpiresSoon
+        exp_alerts:
+          - exp_labels: {severity: warning, job: rusd, instance: a, file: a.crt}
+            exp_annotations:
+              summary: 'a: the certificate a.crt expires in 30m 0s'
+              runbook: docs/operations/runbooks.md#certificateexpiressoon
+
   - name: a full disk, and its recovery
     interval: 1m
     input_series:

@@ -64,7 +64,9 @@ def metric_selectors() -> Iterator[tuple[str, frozenset[str]]]:
 
 
 _GRPC_LABELS = frozenset(("grpc_type", "grpc_service", "grpc_method", "grpc_code"))
-_TLS_ONLY_METRICS = frozenset(("rusd_certificate_expiry_timestamp_seconds",))
+_TLS_ONLY_METRICS = frozenset(
+    ("rusd_certificate_expiry_timestamp_seconds", "rusd_certificate_warning_seconds")
+)
 """Metrics that are exported only if certificates are configured."""
 
 

@@ -250,6 +250,29 @@ async def test_peer_url_check_accepts_default_flags_and_a_removed_member(tmp_pat
             assert not list(member_checks.check_peer_urls(member.config, member.peers, membership))
 
 
+async def test_peer_url_check_tells_a_machine_from_init_to_move(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        membership = Membership(1, 1, {1: Member(ID=1, peerURLs=["https://192.0.2.2:1"])})
+        urls = parse_urls("https://192.0.2.3:1")
+        moved = member.config._replace(initial_advertise_peer_urls=urls, pki_dir="/pki")
+        (finding,) = member_checks.check_peer_urls(moved, member.peers, membership)
+        assert finding.remedy == "Run `rusd move --address 192.0.2.3` on that machine"
+
+
+async def test_restart_check_reports_a_misspelt_key_in_the_config_file(tmp_path: Path) -> None:
+    file = tmp_path / "rusd.yaml"
+    correct = f"data-dir: {tmp_path}/data\nenable-v2: false\nauto-compaction-retention: 1h\n"
+    file.write_text(correct.replace("retention", "retension"))
+    async with running(tmp_path / "data", f"--config-file={file}") as member:
+        (finding,) = findings(member, DoctorCheck.RESTART)
+        assert f"unrecognized key auto-compaction-retension in {file}" in finding.message
+        file.write_text(correct)
+        assert not findings(member, DoctorCheck.RESTART)
+        file.write_text("[")
+        (finding,) = findings(member, DoctorCheck.RESTART)
+        assert "would not start" in finding.message
+
+
 async def test_peer_url_check_accepts_a_detected_address_that_has_changed(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         membership = Membership(1, 1, {1: Member(ID=1, peerURLs=["http://192.0.2.2:1"])})

@@ -1,7 +1,16 @@
 """A member warns before its certificates expire."""
 
-from rusd.maintenance.member_checks import check_certificates
+from pathlib import Path
+
+import pytest
+
+from rusd.config import load
+from rusd.maintenance.diagnostics import run_checks
+from rusd.maintenance.member_checks import CertificateChecks, check_certificates
+from rusd.pki import state as pki
+from rusd.pki.directory import PkiDirectory
 from rusd.tls.expiry import CertExpiryMonitor
+from rusd.tls.listeners import setup_tls
 from tests.support.node.virtual_time import in_virtual_time, sleep_until
 from tests.support.tls.certificates import CapturedLog, CertificateDirectory
 
@@ -46,3 +55,40 @@ async def test_expiry_monitor_warns_daily_in_the_last_30_days(
     ]
     await sleep_until(49 * 3600)
     assert len(logs.entries("warn")) == 3 * 3
+
+
+@pytest.mark.parametrize(
+    ("lifetime_days", "remaining_days", "period_days"),
+    [(4, 4, 1), (4, 1.1, 1), (4, 0.9, 1), (365, 31, 30), (365, 29, 30)],
+)
+async def test_self_renewed_certificate_is_reported_only_once_its_renewal_is_overdue(
+    tmp_path: Path, logs: CapturedLog, lifetime_days: int, remaining_days: float, period_days: int
+) -> None:
+    directory = PkiDirectory(tmp_path)
+    state = pki.create_state(int(remaining_days * pki.DAY_S))
+    state = directory.refresh(state, "m1", ["127.0.0.1"])
+    state.member_lifetime_s = lifetime_days * pki.DAY_S
+    directory.save(state)
+    urls = ("listen-client-urls", "advertise-client-urls", "listen-peer-urls")
+    flags = directory.server_flags() | {"pki-dir": ""} | dict.fromkeys(urls, "https://127.0.0.1:1")
+    config = load([f"--{name}={value}" for name, value in flags.items()], {})
+    config = config._replace(pki_dir=str(tmp_path))
+    checks = CertificateChecks(config, setup_tls(config, logs.log))
+    findings, _ = run_checks(checks.finding_sources())
+    assert len(findings) == (2 if remaining_days < period_days else 0)
+    assert all("was not renewed" in each.message for each in findings)
+    assert not [each for each in logs.entries("warn") if "expires" in each["msg"]]
+    (periods,) = [each.read() for each in checks.metrics() if "warning" in each.name]
+    files = config.cert_file, config.peer_cert_file
+    assert periods == {(each,): period_days * pki.DAY_S for each in files}
+
+
+async def test_expired_self_renewed_certificate_is_reported_as_expired(
+    certs: CertificateDirectory, logs: CapturedLog
+) -> None:
+    certs.issue("own", "own", days=-0.5)
+    own, other = files = certs.path("own.crt"), certs.path("server.crt")
+    expiry = CertExpiryMonitor(files, list, logs.log, [own])
+    message = f"the certificate {own} was not renewed, and has expired"
+    assert list(expiry.overdue(3600)) == [(message, True)]
+    assert list(expiry.expiring()) == [(f"the certificate {other} expires in 29 days", False)]
