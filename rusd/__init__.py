@@ -2,7 +2,7 @@
 
 import sys
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 RELEASE_DATE = "2027-01-08"
 """The day of this version's release in UTC. A clock that shows an earlier one is wrong."""
 ETCD_VERSION = "3.7.5"

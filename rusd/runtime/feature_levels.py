@@ -15,12 +15,12 @@ So must code that changes what a committed request does: see `replicated_rules`.
 from collections.abc import Mapping
 from typing import Final
 
-MAX_FEATURE_LEVEL: Final = 3
+MAX_FEATURE_LEVEL: Final = 4
 """The highest feature level (the analogue of etcd's cluster version) that this version of rusd
 supports.
 """
 
-RELEASE_BY_LEVEL: Final = {1: "0.2.0", 2: "0.3.0", 3: "0.4.0"}
+RELEASE_BY_LEVEL: Final = {1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0"}
 """The first release that supports each feature level."""
 
 FEATURE_MIN_LEVELS: Final[Mapping[str, int]] = {
@@ -45,6 +45,18 @@ FEATURE_MIN_LEVELS: Final[Mapping[str, int]] = {
     "field rusdstandby.Transition.bumps_auth_revision": 3,
     # Only `--force-new-cluster` writes this field, which it may at any level.
     "field rusdmembership.Resolution.fixed_bump": 3,
+    "entry SETTING": 4,
+    "row setting/": 4,
+    "field rusd.SettingChange.expected": 4,
+    "field rusd.SettingChange.setting": 4,
+    "field rusd.Setting.name": 4,
+    "field rusd.Setting.value": 4,
+    "field rusd.Setting.origin": 4,
+    "field rusd.Setting.replaced": 4,
+    "value rusd.Setting.origin.MEMBER": 4,
+    "value rusd.Setting.origin.FLAGS": 4,
+    "value rusd.Setting.origin.SET": 4,
+    "value rusd.Setting.origin.DEFAULT": 4,
     # Older versions ignore the proofs of members' keys, and are never asked for one.
     "refusal UNTRUSTED_KEY": 1,
     "frame PROOF": 1,

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from rusd.config import Config
+from rusd.maintenance.cluster_settings import ClusterSettings
 from rusd.membership.member_keys import KeyRecorder, trusted_keys
 from rusd.membership.publish import publish_member_attributes
 from rusd.membership.reconfiguration import MembershipChanger
@@ -110,6 +111,7 @@ class Consensus:
         self._create_replication(storage)
         self._create_write_path(storage, limits, status_of)
         self._create_read_path(storage, timeout_s)
+        self.settings = ClusterSettings(storage.applier, self.proposer)
         self._create_leadership(config, storage, timeout_s)
         self._create_outage_monitor(config, storage)
         self._create_membership_changer(config, storage, timeout_s)

@@ -12,6 +12,7 @@ from rusd.api.rpc import Rpc
 from rusd.api.watch import WatchService
 from rusd.auth.store import AuthIdentity, AuthStore
 from rusd.config import Config
+from rusd.maintenance.cluster_settings import ClusterSettings
 from rusd.maintenance.conditions import Condition
 from rusd.maintenance.diagnostics import Finding
 from rusd.maintenance.revision_times import RevisionTimeIndex
@@ -37,6 +38,7 @@ from rusd.statemachine.archive import ArchiveRows
 from rusd.statemachine.feature_level import FeatureLevel
 from rusd.statemachine.lessor import Lessor
 from rusd.statemachine.membership import Membership
+from rusd.statemachine.settings import SettingRows
 from rusd.statemachine.standby import StandbyState
 from rusd.storage.engine import Engine
 from rusd.tls.listeners import TlsEndpoints
@@ -55,6 +57,7 @@ class ReplicatedState(Protocol):
     role: StandbyState
     feature_level: FeatureLevel
     archive: ArchiveRows
+    settings: SettingRows
     engine: Engine
 
     def check_permission(self, kind: int, identity: AuthIdentity | None, request: Any) -> None:
@@ -80,6 +83,7 @@ class Node(Protocol):
     peers: PeerTransport
     leadership: LeadershipPolicy
     remediation_log: RemediationLog
+    settings: ClusterSettings
 
     def register_standby(self, availability: RoleAvailability, leases: PrimaryLeases) -> None:
         """Lets the member serve clients while another cluster is the primary."""

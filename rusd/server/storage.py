@@ -39,6 +39,7 @@ class Storage:
         self.auth_applier = applier.auth_applier
         self.auth_store = applier.authorizer.store
         self.archive = applier.archive
+        self.settings = applier.settings
         self.authorizer = applier.authorizer
         log_administrative_changes(applier, log)
         self.watchers = WatchHub(self.keyspace, environment.watch_clock)

@@ -47,6 +47,7 @@ from rusd.pb.rpc_pb2 import (
     PutRequest,
     TxnRequest,
 )
+from rusd.pb.settings_pb2 import SettingChange
 from rusd.raft.history import Epoch
 from rusd.raft.message import ConfState
 from rusd.runtime.histogram import DISK_LATENCY_BUCKETS_S, Histogram
@@ -82,6 +83,7 @@ from rusd.statemachine.lessor import (
 from rusd.statemachine.membership import MemberChange, Membership, MembershipError, RowChanges
 from rusd.statemachine.revision_authors import RevisionAuthors
 from rusd.statemachine.revision_bump import PENDING_BUMP_ROW, bumped_revision, revision_in_epoch_id
+from rusd.statemachine.settings import SettingRows
 from rusd.statemachine.space_reserve import SpaceReserve
 from rusd.statemachine.standby import StandbyState
 
@@ -227,6 +229,7 @@ REQUEST_PARSERS: Final[dict[int, Callable[[bytes], Any]]] = {
     RequestKind.LEVEL: ord,
     RequestKind.RESOLUTION: Resolution.FromString,
     RequestKind.ARCHIVE: ArchiveUpdate.decode,
+    RequestKind.SETTING: SettingChange.FromString,
     RequestKind.STANDBY: standby_pb2.Update.FromString,
     RequestKind.QUOTA_SET: quota_pb2.PrefixQuota.FromString,
     RequestKind.QUOTA_DELETE: quota_pb2.QuotaDeleteRequest.FromString,
@@ -270,6 +273,7 @@ class Applier:
         self.authorizer: Final = Authorizer(store, lessor)
         self.revision_authors = RevisionAuthors(keyspace)
         self.archive: Final = ArchiveRows(keyspace)
+        self.settings: Final = SettingRows(keyspace)
         self.role: Final = StandbyState(
             keyspace,
             lessor,
@@ -317,6 +321,7 @@ class Applier:
             RequestKind.IDENTITY: self._set_identity,
             RequestKind.LEVEL: self._raise_feature_level,
             RequestKind.ARCHIVE: self._update_archive,
+            RequestKind.SETTING: self._change_setting,
             RequestKind.STANDBY: self._update_standby,
             RequestKind.QUOTA_SET: partial(prefix_quota_requests.set_quota, keyspace),
             RequestKind.QUOTA_DELETE: partial(prefix_quota_requests.delete_quota, keyspace),
@@ -358,6 +363,7 @@ class Applier:
         self.reserve.reload()
         self.feature_level.reload(get(state, FeatureLevel.ROW))
         self.archive.reload()
+        self.settings.reload()
         self.role.reload()
         self._select_handlers()
 
@@ -549,7 +555,11 @@ class Applier:
         self.keyspace.write()
         self.commit_durations.observe(monotonic() - started_at)
         self._summaries[log_index % _RETAINED_SUMMARIES] = self.summary()
-        if self.authorizer.store.has_unnotified_changes or self.role.has_unnotified_changes:
+        if (
+            self.authorizer.store.has_unnotified_changes
+            or self.role.has_unnotified_changes
+            or self.settings.has_unnotified_changes
+        ):
             self._notify_listeners()
 
     def summary(self) -> StateSummary:
@@ -565,10 +575,10 @@ class Applier:
         return summary if summary is not None and summary[0] == index else None
 
     def _notify_listeners(self) -> None:
-        """Notifies this member's services if users, permissions or the cluster's role have
-        changed.
+        """Notifies this member's services if users, permissions, the cluster's role or its
+        settings have changed.
         """
-        for changed in (self.authorizer.store, self.role):
+        for changed in (self.authorizer.store, self.role, self.settings):
             try:
                 if changed.has_unnotified_changes:
                     changed.notify_listeners()
@@ -725,6 +735,10 @@ class Applier:
 
     def _update_archive(self, update: ArchiveUpdate) -> WriteResult:
         self.archive.apply(update)
+        return self.keyspace.revision, b""
+
+    def _change_setting(self, change: SettingChange) -> WriteResult:
+        self.settings.apply(change)
         return self.keyspace.revision, b""
 
     def _update_standby(self, update: standby_pb2.Update) -> WriteOutcome:

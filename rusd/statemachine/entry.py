@@ -79,6 +79,8 @@ class RequestKind(IntEnum):
     """Like ALARM, for a member's own decisions. It never clears an operator's alarm."""
     MEMBER_KEY = 33
     """Records a member's public key (`MemberKey` in `peer.proto`)."""
+    SETTING = 34
+    """Changes one of the cluster's settings (`SettingChange` in `settings.proto`)."""
 
 
 class EntryRequest:

@@ -49,6 +49,7 @@ from rusd.pb.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
+from rusd.pb.settings_pb2 import SettingChange
 from rusd.runtime.replicated_rules import KeyCountRules
 from rusd.runtime.steps import Steps, run_to_completion
 from rusd.statemachine.alarms import NoSpaceError
@@ -258,7 +259,9 @@ def requests_of_every_kind(lessor: Lessor) -> Iterator[tuple[int, bytes]]:
     yield RequestKind.LEASE_EXPIRE, LeaseExpireRequest(8, lessor.get(8).grant_index).encode()
     yield RequestKind.COMPACT, CompactionRequest(revision=5).SerializeToString()
     yield RequestKind.MEMBER, Member(ID=1, name="a", clientURLs=["http://a"]).SerializeToString()
-    yield RequestKind.LEVEL, b"\x03"
+    yield RequestKind.LEVEL, b"\x04"
+    hosts = SettingChange(expected={"name": "hosts"}, setting={"name": "hosts", "origin": "SET"})
+    yield RequestKind.SETTING, hosts.SerializeToString()
     yield RequestKind.MEMBER_KEY, MemberKey(member_id=1, public_key=b"k").SerializeToString()
     yield RequestKind.RESOLUTION, Resolution(id=1).SerializeToString()
     yield RequestKind.ROLE_ADD, AuthRoleAddRequest(name="root").SerializeToString()

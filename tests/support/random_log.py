@@ -14,6 +14,7 @@ from rusd.pb import standby_pb2 as standby
 from rusd.pb.kv_pb2 import Event
 from rusd.pb.membership_pb2 import Resolution
 from rusd.pb.peer_pb2 import MemberKey
+from rusd.pb.settings_pb2 import Setting, SettingChange
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.runtime.replicated_rules import FENCE_PREFIX
 from rusd.statemachine.apply import Applier
@@ -45,7 +46,7 @@ FEATURES: Final = {
         Kind.ROLE_GRANT_PERMISSION,
         Kind.ROLE_REVOKE_PERMISSION,
     ),
-    "cluster": (Kind.MEMBER, Kind.MEMBER_KEY, Kind.RESOLUTION, Kind.LEVEL),
+    "cluster": (Kind.MEMBER, Kind.MEMBER_KEY, Kind.RESOLUTION, Kind.LEVEL, Kind.SETTING),
     "archive": (Kind.ARCHIVE, Kind.DELETE_RANGE, Kind.COMPACT),
     "standby": (Kind.STANDBY,) * 9,
 }
@@ -269,6 +270,11 @@ class RandomLog:
     def _archive(self) -> bytes:
         name, value = self._pick(list(self._state.archive.values.items()))
         return ArchiveUpdate(name, value, self._pick((b"", b"x", b"y", b"z"))).encode()
+
+    def _setting(self) -> SettingChange:
+        value = self._pick(("", "x", "y"))
+        setting = Setting(name="hosts", value=value, origin="SET" if value else "MEMBER")
+        return SettingChange(expected=self._state.settings.row("hosts"), setting=setting)
 
     # A standby.
 

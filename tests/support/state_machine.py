@@ -7,6 +7,7 @@ from rusd.auth.store import AuthIdentity
 from rusd.mvcc.store.backend import Backend, scan, scan_prefix
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.pb import rpc_pb2 as rpc
+from rusd.pb.settings_pb2 import SettingChange
 from rusd.runtime.steps import run_to_completion
 from rusd.statemachine.apply import REQUEST_PARSERS, Applier, ApplyContext
 from rusd.statemachine.archive import ArchiveUpdate
@@ -41,6 +42,7 @@ _KINDS: Final[dict[object, int]] = {
     rpc.TxnRequest: RequestKind.TXN,
     LeaseExpireRequest: RequestKind.LEASE_EXPIRE,
     ArchiveUpdate: RequestKind.ARCHIVE,
+    SettingChange: RequestKind.SETTING,
     TokenRecord: RequestKind.AUTHENTICATE,
 }
 """The kind of each request type. A protobuf class is found through its `FromString`."""
@@ -76,6 +78,7 @@ def memory_of(applier: Applier) -> dict[str, object]:
         "reserve": applier.reserve.used_bytes,
         "level": applier.feature_level.number,
         "archive": (applier.archive.values, keyspace.journal is None),
+        "setting": applier.settings.row("hosts"),
         "role": (applier.role.state, applier.role.is_standby, applier.role.is_writable),
     }
 

@@ -22,6 +22,8 @@ TOTALS_ROW: Final = b"totals"
 TOTALS_STRUCT: Final = Struct(">qqq")
 """The number of live keys, the bytes of those keys and their values, and the number of leases."""
 IMPORTED_REVISION_ROW: Final = b"imported"
+SETTING_ROW_PREFIX: Final = b"setting/"
+"""Followed by its name, the row of one of the cluster's settings (`rusd.Setting`)."""
 DURABLE_LOG_POSITION_ROW: Final = b"logged"
 """The name of the row that stores the last log entry fsynced to this member's WAL.
 

@@ -19,6 +19,7 @@ from rusd.mvcc.store.metadata import (
     DURABLE_LOG_POSITION_ROW,
     PHYSICALLY_COMPACTED_ROW,
     REVISION_ROW,
+    SETTING_ROW_PREFIX,
 )
 from rusd.mvcc.store.prefix_quotas import QUOTA_ROW_PREFIX, UNCOUNTED_ROW_PREFIX
 from rusd.node.environment import REAL_ENVIRONMENT
@@ -31,6 +32,7 @@ from rusd.pb import (
     peer_pb2,
     quota_pb2,
     rpc_pb2,
+    settings_pb2,
     standby_pb2,
 )
 from rusd.peers.handshake import RejectReason
@@ -82,6 +84,7 @@ STORED_MESSAGES: Final = (
     auth_pb2.Role,
     quota_pb2.PrefixQuota,
     quota_pb2.QuotaDeleteRequest,
+    settings_pb2.SettingChange,
     standby_pb2.State,
     standby_pb2.Update,
     standby_pb2.Chunk,
@@ -116,6 +119,7 @@ STATE_ROWS: Final = (
     ),
     *(ROW_PREFIX, AUTH_ENABLED_ROW, AUTH_REVISION_ROW, USER_PREFIX, ROLE_PREFIX, b"writer/"),
     *(QUOTA_ROW_PREFIX, UNCOUNTED_ROW_PREFIX, RESERVE_ROW_PREFIX, PENDING_BUMP_ROW),
+    SETTING_ROW_PREFIX,
 )
 """The names or name prefixes of the state table's rows."""
 

@@ -19,6 +19,7 @@ from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2
 from rusd.pb.membership_pb2 import Resolution
 from rusd.pb.quota_pb2 import PrefixQuota, QuotaDeleteRequest
+from rusd.pb.settings_pb2 import SettingChange
 from rusd.raft.message import ConfState
 from rusd.runtime import replicated_rules as rules
 from rusd.runtime.steps import run_to_completion
@@ -50,6 +51,9 @@ FENCE = rpc.AlarmRequest(action="ACTIVATE", alarm="CORRUPT", memberID=rules.FENC
 LARGE = txn(rpc.RangeRequest(key=b"a", revision=1))
 """Runs in steps, because it reads at a revision."""
 
+SET_HOSTS = SettingChange(
+    expected={"name": "hosts"}, setting={"name": "hosts", "value": "a", "origin": "SET"}
+)
 ONE_OF_EACH: list[Any] = [
     put(b"p"),
     rpc.DeleteRangeRequest(key=b"p"),
@@ -64,6 +68,7 @@ ONE_OF_EACH: list[Any] = [
     Resolution(id=1),
     EntryRequest(Kind.LEVEL, b"\2"),
     ArchiveUpdate(SETTINGS_ROW, b"", b"settings"),
+    SET_HOSTS,
     standby_pb2.Update(release_inherited_leases=True),
     PrefixQuota(prefix=b"q", max_keys=1),
     EntryRequest(Kind.QUOTA_COUNT, b""),
@@ -259,6 +264,7 @@ def test_snapshot_replaces_all_replicated_state(machine: StateMachine) -> None:
         rpc.Member(ID=1, name="published"),
         EntryRequest(Kind.LEVEL, b"\2"),
         ArchiveUpdate(SETTINGS_ROW, b"", b"settings"),
+        SET_HOSTS,
         standby_pb2.Update(transition={}),
         NOSPACE,
         *ENABLE_AUTH,
