@@ -3,6 +3,9 @@
 A context is the file `contexts/NAME.json` in the user's configuration directory. It refers to its
 certificates by path, so that a renewed certificate is used at once. The file `current-context`
 names the context that commands use when they are given no cluster.
+
+The context that `rusd init` or `rusd join` has stored follows the cluster: its endpoints are the
+members that the machine knows.
 """
 
 import json
@@ -81,7 +84,22 @@ def load_context(name: str) -> Context:
         content = path.read_bytes()
     except FileNotFoundError:
         raise _unknown_context_error(name) from None
-    return parse_context(content, str(path))._replace(name=name)
+    context = parse_context(content, str(path))._replace(name=name)
+    if (pki_dir := machine_directory(context)) is None:
+        return context
+    # Imported here because only a machine of a cluster needs it.
+    from rusd.config.machine import client_endpoints, read_machine
+
+    return context._replace(
+        endpoints=tuple(client_endpoints(read_machine(pki_dir))) or context.endpoints
+    )
+
+
+def machine_directory(context: Context) -> Path | None:
+    """Returns the `--pki-dir` of a context that `rusd init` or `rusd join` has stored."""
+    key = Path(context.key)
+    is_generated = re.fullmatch(r"rusd-[0-9a-f]{8}", context.name) and key.name == "root.key"
+    return key.parent if is_generated else None
 
 
 def parse_context(content: bytes, source: str) -> Context:

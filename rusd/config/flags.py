@@ -371,7 +371,7 @@ class Config(NamedTuple):
         TEXT,
         "",
         "directory from `rusd init` or `rusd join` with the cluster's CAs; the member renews its "
-        "certificates there, enables authentication, and keeps the URLs for --join",
+        "certificates there, enables authentication, and records the cluster's members",
     )
     cert_file: str = _security_flag(TEXT, "", "server certificate for client connections")
     key_file: str = _security_flag(TEXT, "", "private key of --cert-file")

@@ -8,7 +8,6 @@ import ipaddress
 import socket
 from collections.abc import Iterable
 from itertools import product
-from pathlib import Path
 from typing import Any, Final
 
 from rusd.config.errors import ConfigError
@@ -16,10 +15,6 @@ from rusd.config.flags import DEFAULTS, FLAGS
 from rusd.config.url import Url, parse_url
 from rusd.runtime.resolver import look_up_host
 
-JOIN_URLS_FILE: Final = "join-urls"
-"""The file in `--pki-dir` with the peer URLs of the other members, which the member keeps current.
-It stands in for `--join`, so that a member that has lost its data never bootstraps a new cluster.
-"""
 _URL_FLAGS: Final = (
     ("listen-peer-urls", "initial-advertise-peer-urls", 2380, ("peer-cert-file", "peer-auto-tls")),
     ("listen-client-urls", "advertise-client-urls", 2379, ("cert-file", "auto-tls")),
@@ -33,17 +28,6 @@ _CONNECT_TIMEOUT_S: Final = 2.0
 """The timeout for a connection that finds the local address. It equals that of a peer dial."""
 _UNROUTED_ADDRESS: Final = ("192.88.99.1", 9)
 """An address that is out of use (RFC 7526), so that only a default route leads to it."""
-
-
-def read_join_urls(pki_dir: str) -> tuple[Url, ...]:
-    """Returns the URLs of `JOIN_URLS_FILE`; none for the only member. Raises ConfigError."""
-    path = Path(pki_dir, JOIN_URLS_FILE)
-    try:
-        return tuple(map(parse_url, path.read_text(encoding="utf-8-sig").split()))
-    except OSError as error:
-        raise ConfigError(f"--pki-dir: open {path}: {error.strerror}") from None
-    except ValueError as error:
-        raise ConfigError(f"--pki-dir: {path}: {error}") from None
 
 
 def add_join_defaults(values: dict[str, Any]) -> None:

@@ -17,7 +17,7 @@ from rusd.config.flags import (
     FlagSupport,
     ServerFlag,
 )
-from rusd.config.join_defaults import add_join_defaults, advertise_default_host, read_join_urls
+from rusd.config.join_defaults import add_join_defaults, advertise_default_host
 from rusd.config.root_password import read_root_password
 from rusd.config.validate import parse_retention, validate_config
 from rusd.runtime.redaction import redact_argument
@@ -90,8 +90,6 @@ def load(args: Sequence[str], environ: Mapping[str, str]) -> Config:
                 "--advertise-client-urls is required when --listen-client-urls is set explicitly"
             )
     _normalize_values(values)
-    if values.get("pki-dir") and not values.get("join"):
-        values["join"] = read_join_urls(str(values["pki-dir"]))
     if values.get("join"):
         add_join_defaults(values)
     detected = advertise_default_host(values)

@@ -103,7 +103,7 @@ def _check_discovery(config: Config) -> None:
 
 
 def _check_read_replica(config: Config) -> None:
-    if config.read_replica and not config.join:
+    if config.read_replica and not (config.join or config.pki_dir):
         raise ConfigError("--read-replica needs --join with the URL of a running member")
     if config.read_replica and config.force_new_cluster:
         raise ConfigError(

@@ -1,7 +1,8 @@
 """The startup decision: a pure function from disk, flags and peers' replies to an action.
 
 `_RULES`, at the end of this module, lists every guard in order. The first row that applies to the
-state of the data directory and returns an action decides. A new guard is a function and a row.
+state of the data directory and returns an action decides. Each row of `_REVIEWS` may then replace
+that action. A new guard is a function and a row.
 
 A member that lost data never resumes its old member ID: it may have voted, or acknowledged
 entries, and would no longer know. Data is quarantined only after the cluster has granted a slot.
@@ -16,6 +17,7 @@ from typing import Final
 
 from rusd.config import Config
 from rusd.config.flags import DEFAULTS
+from rusd.config.machine import forget_cluster_command
 from rusd.config.url import find_same_urls, same_urls
 from rusd.membership.local import (
     UNUSABLE,
@@ -31,14 +33,16 @@ from rusd.membership.probe import (
     PeerUrls,
     ProbeOutcome,
     ProbeResult,
+    find_superseding_peer,
     sorted_peer_urls,
 )
 from rusd.node.identity import MemberIdentity, bootstrap_identity
 from rusd.node.recovery import FORCE_AFTER_REMOVAL, FORCE_WITHOUT_DATA
 from rusd.pb import membership_pb2 as pb
+from rusd.pb.machine_pb2 import MachineRecord
 from rusd.pb.rpc_pb2 import Member, MemberListResponse
 from rusd.raft.quorum import is_majority
-from rusd.runtime.shell import quote_word
+from rusd.runtime.shell import format_command, quote_word
 from rusd.statemachine.ids import learner_origin_from_id, member_id
 from rusd.storage.datadir import MemberFile
 
@@ -54,6 +58,9 @@ before it bootstraps a single-member cluster.
 """
 _LOST_VOTER_TIMEOUT_S: Final = 15.0
 """How long a repeated `--force-new-cluster` waits for another voter before it counts as lost."""
+
+NAME_TIMEOUT_S: Final = 30.0
+"""How long a starting member waits for a name to resolve, as in etcd."""
 
 _RECOVERY_DOC_HINT: Final = "see docs/operations/disaster-recovery.md"
 LOST_VOTER_ADVICE: Final = (
@@ -116,6 +123,23 @@ class Reclassify:
 
 
 @dataclass(frozen=True, slots=True)
+class Reinspect:
+    """Startup action: read the data directory again, and begin anew."""
+
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class Probe:
+    """Startup action: probe the peers at once, because the decision needs their replies."""
+
+
+@dataclass(frozen=True, slots=True)
+class CheckBootstrap:
+    """Startup action: ask the extensions whether they object to a new cluster."""
+
+
+@dataclass(frozen=True, slots=True)
 class Wait:
     """Startup action: wait, then probe the peers again."""
 
@@ -133,7 +157,22 @@ class Refuse:
     reason: str
 
 
-StartupAction = Resume | Bootstrap | Join | Rejoin | AddMember | Reclassify | Wait | Refuse
+@dataclass(frozen=True, slots=True)
+class Retire:
+    """Startup action: record that this machine's member is removed, and exit. The data directory
+    stays unchanged.
+    """
+
+    reason: str = (
+        "this machine is retired: its member was removed from the cluster. To erase its data and "
+        "its keys, run `rusd reset`; it can then join again"
+    )
+
+
+StartupAction = (Resume | Bootstrap | Join | Refuse | Retire | Reinspect) | (
+    Rejoin | AddMember | Reclassify | Probe | CheckBootstrap | Wait
+)
+"""The actions of the first line end the decision."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,6 +189,12 @@ class Facts:
     """The time for which the process had been listening when it sent the probes."""
     clock_problem: str = ""
     """Why the wall clock must not choose the revision after a recovery, if so."""
+    contacts: frozenset[PeerUrls] = frozenset()
+    """The peer URLs of the members that have contacted this process."""
+    has_probed: bool = True
+    """Whether `replies` is complete. It is not before the first probes, nor after a new contact."""
+    bootstrap_objection: str | None = ""
+    """Why an extension objects to a new cluster; empty if none does, and None if none was asked."""
 
     @property
     def running(self) -> list[ProbeResult]:
@@ -165,14 +210,19 @@ class Facts:
 def decide_startup_action(facts: Facts) -> StartupAction:
     """Returns what a starting process does next. Raises LookupFailedError."""
     actions = (rule(facts) for states, rule in _RULES if facts.local.data_state in states)
-    return next(action for action in actions if action is not None)
+    action = next(action for action in actions if action is not None)
+    for review in _REVIEWS:
+        action = review(facts, action) or action
+    return action
 
 
 def own_peer_urls(local: LocalState, config: Config) -> PeerUrls:
     """Returns the peer URLs under which the cluster knows, or will know, this member."""
     named = [each.peer_urls for each in config.initial_cluster if each.name == config.name]
     flags = named[0] if named and not config.join else config.initial_advertise_peer_urls
-    return local.summary.own_urls or sorted_peer_urls(url.text for url in flags)
+    # A machine's address is its own, even if its data is from before a move.
+    stored = local.summary.own_urls if local.machine is None else ()
+    return stored or sorted_peer_urls(url.text for url in flags)
 
 
 def initial_peers(config: Config) -> list[PeerUrls]:
@@ -244,7 +294,131 @@ def _refuse_if_rejected(facts: Facts) -> Refuse | None:
     return next((Refuse(each.error) for each in rejections), None)
 
 
+# The rules for a machine from `rusd init` or `rusd join`.
+
+
+def _refuse_unless_in_cluster(facts: Facts) -> Refuse | Retire | None:
+    machine = facts.local.machine
+    if machine is None or machine.state in (MachineRecord.JOINING, MachineRecord.MEMBER):
+        return None
+    if machine.state == MachineRecord.RETIRED:
+        return Retire()
+    return Refuse("this machine has not joined a cluster: run `rusd join` with a token")
+
+
+def _check_data_of_machine(facts: Facts) -> Refuse | Reclassify | None:
+    """Safety: foreign or old data in which this member is the only voter would serve at once,
+    beside the machine's cluster.
+    """
+    local = facts.local
+    if local.machine is None or local.force is Force.REQUESTED:
+        return None
+    forget = forget_cluster_command(facts.config.pki_dir)
+    if local.machine.cluster_id not in (0, local.summary.cluster_id):
+        return Refuse(
+            f"{facts.config.data_dir} contains the data of another cluster (ID "
+            f"{local.summary.cluster_id:x}) than this machine's ({local.machine.cluster_id:x}), "
+            "and was left untouched. Move it away, and start the member again. To serve it "
+            f"instead, run `{forget}`"
+        )
+    if not local.predates_machine:
+        return None
+    error = (
+        "this member's data is an old copy, from before the cluster's last change of members (if "
+        f"all others are lost for good, `{forget}` lets it serve that data)"
+    )
+    summary = replace(local.summary, peers=local.machine_peers)
+    return Reclassify(replace(local, data_state=DataDirState.STALE, summary=summary, error=error))
+
+
+def _wait_if_machine_has_peers(facts: Facts) -> Wait | None:
+    """Safety: data that was restored as a cluster of one would serve beside the other members."""
+    local = facts.local
+    if local.summary.peers or not local.machine_peers:
+        return None
+    return Wait(
+        f"{facts.config.data_dir} was restored as a cluster of one, but this machine's cluster has "
+        "other members. If they still have the cluster's data, move that directory away, and this "
+        "member rejoins. Otherwise stop them for good, and run "
+        f"`{forget_cluster_command(facts.config.pki_dir)}`; see docs/operations/backup.md",
+        needs_attention=True,
+    )
+
+
+def _decide_for_machine(facts: Facts) -> StartupAction | None:
+    """Decides for a machine without data. It never adds itself to the cluster, because only a token
+    admits a machine. Every peer that passes the TLS handshake belongs to its cluster.
+    """
+    machine = facts.local.machine
+    if machine is None:
+        return None
+    # Safety: a machine that has been a member would serve an empty keyspace, and reuse revisions.
+    if machine.state == MachineRecord.JOINING and not machine.others:
+        return Bootstrap(bootstrap_identity(facts.config))
+    running = facts.running
+    if listing := next((each for each in running if each.listed_local_member is not None), None):
+        return _take_slot(facts, running, listing)
+    if _has_rejoin_code(running, pb.NO_SUCH_MEMBER):
+        return _decide_unlisted_machine(facts, machine)
+    if running:
+        return _next_rejoin_action(facts, running) or _wait_for_replacement()
+    if machine.state == MachineRecord.JOINING:
+        return Wait("cannot join yet: no member of the cluster is reachable")
+    others = (
+        "and no other member that has some is reachable. Start the others"
+        if machine.others
+        else "and it was the cluster's only member. If a disk is not mounted, mount it"
+    )
+    return Wait(
+        f"{facts.config.data_dir} has no data, although this machine has been a member, {others}. "
+        "If all data is lost, restore a backup, or start over with `rusd reset` and `rusd init`; "
+        "see docs/operations/backup.md",
+        needs_attention=True,
+    )
+
+
+def _decide_unlisted_machine(facts: Facts, machine: MachineRecord) -> Retire | Wait:
+    """Decides for a machine at whose peer URLs a quorum has confirmed that there is no member."""
+    for reply in facts.running:
+        # Safety: a machine that has lost its data in the middle of a move was not removed.
+        if any(machine.own.ID == each.ID for each in reply.state.members):
+            flags = {"peer-urls": ",".join(own_peer_urls(facts.local, facts.config))}
+            update = format_command("rusd ctl member update", f"{machine.own.ID:x}", flags=flags)
+            return Wait(
+                f"the cluster has this machine's member at another address. Unless it runs there, "
+                f"run `{update}`",
+                needs_attention=True,
+            )
+    return Retire()
+
+
 # The rules for a member whose data directory has data.
+
+
+def _follow_resolution(facts: Facts) -> Reclassify | None:
+    """Gives up the data if a peer reports that `rusd conflict resolve` has rejected it."""
+    summary = facts.local.summary
+    found = find_superseding_peer(facts.replies, summary.member_id, summary.compare)
+    if found is None:
+        return None
+    chosen, own = found
+    summary = replace(summary, own_urls=own, peers=(chosen.urls,))
+    return Reclassify(
+        replace(facts.local, data_state=DataDirState.SUPERSEDED, summary=summary, error="")
+    )
+
+
+def _keep_data_if_resolution_has_ended(facts: Facts) -> Reinspect | None:
+    summary = facts.local.summary
+    peers = [reply for reply in facts.replies if reply.urls in summary.peers]
+    if (
+        any(reply.phase is not None for reply in peers)
+        and not any(reply.supersedes(summary.member_id) for reply in facts.replies)
+        # The decisions of a member that is not recognized are unknown, and not withdrawn.
+        and not any(reply.is_running and not reply.is_trusted for reply in peers)
+    ):
+        return Reinspect("the operator's decision no longer applies; keeping this member's data")
+    return None
 
 
 def _refuse_impossible_force(facts: Facts) -> Refuse | None:
@@ -290,6 +464,11 @@ def _decide_repeated_force(facts: Facts) -> StartupAction | None:
     lost = (None, pb.EMPTY) if is_pair else (None,)
     if not local.other_voters or any(reply.phase not in lost for reply in voters):
         return None
+    # A voter that has contacted this process is alive, even if this process cannot dial it.
+    if any(
+        urls in local.other_voters or urls not in local.summary.peers for urls in facts.contacts
+    ):
+        return None
     is_overdue = facts.elapsed_s >= _LOST_VOTER_TIMEOUT_S
     # Safety: one of two voters has every committed entry, and the other cannot serve alone. In a
     # larger cluster, the others may be serving behind a partition, so only an operator can decide.
@@ -309,6 +488,8 @@ def _decide_repeated_force(facts: Facts) -> StartupAction | None:
 def _check_join_target(facts: Facts) -> StartupAction | None:
     if not must_verify_join_target(facts.local, facts.config):
         return None
+    if not facts.has_probed:
+        return Probe()
     summary = facts.local.summary
     running = facts.running
     # Decide for each running peer whether it may belong to another cluster. If this member ever had
@@ -435,6 +616,8 @@ def _decide_replacement(facts: Facts) -> StartupAction:
     if action := _next_rejoin_action(facts, targets):
         return action
     if _has_rejoin_code(targets, pb.NO_SUCH_MEMBER):
+        if facts.local.machine is not None:
+            return _decide_unlisted_machine(facts, facts.local.machine)
         return Refuse(f"{problem}; the member was removed from the cluster, its data left in place")
     return Wait(
         f"{problem}. The data stays in place until the other members have a quorum and a verified "
@@ -491,6 +674,11 @@ def _decide_join(facts: Facts) -> StartupAction | None:
     listing = next((reply for reply in running if reply.listed_local_member is not None), None)
     if listing is None or _has_rejoin_code(running, pb.NO_SUCH_MEMBER):
         return AddMember(max(running, key=lambda reply: reply.state.has_leader))
+    return _take_slot(facts, running, listing)
+
+
+def _take_slot(facts: Facts, running: Sequence[ProbeResult], listing: ProbeResult) -> StartupAction:
+    """Returns the next step of a process without data that the peer `listing` has as a member."""
     if not facts.config.auto_rejoin:
         return _join_as_listed_member(listing)
     return (
@@ -978,22 +1166,94 @@ def _format_peer_names(replies: Iterable[ProbeResult]) -> str:
     return " and ".join(reply.display_name for reply in replies)
 
 
+# The reviews of the action that the rules have chosen.
+
+
+def _explain_missing_credentials(facts: Facts, action: StartupAction) -> Wait | None:
+    """Returns what the operator must do if a peer has rejected this process's credentials, or if it
+    has none with which to recognize the side that the operator has chosen.
+    """
+    if not isinstance(action, Wait):
+        return None
+    config = facts.config
+    replies = facts.replies
+    is_unrecognized = facts.local.data_state is DataDirState.SUPERSEDED and not any(
+        reply.is_running and reply.is_trusted for reply in replies
+    )
+    for reply in replies:
+        response = reply.rejoin_response
+        if (is_unrecognized and reply.is_running) or (
+            response and response.code == pb.CREDENTIALS_REQUIRED
+        ):
+            slot = reply.listed_local_member
+            commands = (
+                [] if slot is None else [format_command("rusd ctl member remove", f"{slot.ID:x}")]
+            )
+            if config.read_replica:
+                addition = "start it with --join and --join-credentials-file"
+            else:
+                flags = {"peer-urls": ",".join(own_peer_urls(facts.local, config))}
+                commands.append(format_command("rusd ctl member add", config.name, flags=flags))
+                addition = "start it again"
+            return Wait(
+                "this member has lost its key, and authentication is on. Restart it with the "
+                "current root password in --root-password-file or ETCD_ROOT_PASSWORD. Or stop it, "
+                f"move {config.data_dir} away, "
+                f"{''.join(f'run `{each}` as root, ' for each in commands)}and {addition}"
+                "; see docs/operations/membership.md",
+                needs_attention=True,
+            )
+    return None
+
+
+def _wait_for_names(facts: Facts, action: StartupAction) -> Wait | None:
+    """Waits if a failed DNS lookup may have led to the wrong action.
+
+    The name of a dead member may never resolve again. So only a bootstrap, which would serve an
+    empty keyspace beside the real cluster, and a retirement wait without a limit.
+    """
+    failure = next((each.lookup_error for each in facts.replies if each.lookup_error), "")
+    if not failure or isinstance(action, (Resume, Wait, Reinspect)):
+        return None
+    is_final = isinstance(action, (Bootstrap, Retire))
+    return Wait(failure) if is_final or facts.elapsed_s < NAME_TIMEOUT_S else None
+
+
+def _confirm_bootstrap(facts: Facts, action: StartupAction) -> StartupAction | None:
+    """Safety: an extension, or a peer that has just made contact, may know of existing data."""
+    if not isinstance(action, Bootstrap):
+        return None
+    if all(each.state.cluster_id != action.identity.cluster_id for each in facts.running):
+        if facts.bootstrap_objection is None:
+            return CheckBootstrap()
+        if facts.bootstrap_objection:
+            return Wait(facts.bootstrap_objection, needs_attention=True)
+    return Probe() if facts.contacts and not facts.has_probed else None
+
+
 _ACTIVE: Final = frozenset((DataDirState.ACTIVE,))
 _RESTORED: Final = frozenset((DataDirState.RESTORED,))
+_SUPERSEDED: Final = frozenset((DataDirState.SUPERSEDED,))
 _ANY: Final = frozenset(DataDirState)
 _RULES: Final[Sequence[tuple[frozenset[DataDirState], Callable[[Facts], StartupAction | None]]]] = (
+    (_ANY, _refuse_unless_in_cluster),
+    (_SUPERSEDED, _keep_data_if_resolution_has_ended),
+    (_RESTORED | UNUSABLE - _SUPERSEDED, _follow_resolution),
     (_ANY, _refuse_other_role),
     (_ANY - WITHOUT_DATA, _check_forced_copy),
     (_ACTIVE, _refuse_impossible_force),
+    (_ACTIVE, _check_data_of_machine),
     (_ACTIVE, _check_join_target),
     (_ACTIVE, _decide_repeated_force),
     (_ACTIVE, _wait_for_clock),
     (_ACTIVE, lambda _: Resume()),
     (_ANY, _refuse_if_rejected),
+    (_RESTORED, _wait_if_machine_has_peers),
     (_RESTORED, _wait_if_restored_alone),
     (_RESTORED, _decide_with_restored_data),
     (UNUSABLE, _decide_replacement),
     (WITHOUT_DATA, _follow_invitation),
+    (WITHOUT_DATA, _decide_for_machine),
     (WITHOUT_DATA, _decide_join),
     (WITHOUT_DATA, _decide_with_running_peers),
     (WITHOUT_DATA, _wait_beside_data),
@@ -1002,3 +1262,4 @@ _RULES: Final[Sequence[tuple[frozenset[DataDirState], Callable[[Facts], StartupA
     (WITHOUT_DATA, _bootstrap),
 )
 """The states of the data directory to which each rule applies. A state's last rule always acts."""
+_REVIEWS: Final = (_explain_missing_credentials, _wait_for_names, _confirm_bootstrap)

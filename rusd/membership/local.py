@@ -18,6 +18,7 @@ from google.protobuf.message import DecodeError
 
 from rusd.auth.store import AUTH_ENABLED_ROW, AUTH_REVISION_ROW
 from rusd.config import Config
+from rusd.config.machine import read_machine
 from rusd.membership.member_keys import trusted_keys
 from rusd.membership.probe import PeerUrls, sorted_peer_urls
 from rusd.membership.resolution import read_pending_resolution
@@ -27,6 +28,7 @@ from rusd.mvcc.store.metadata import read_store_metadata
 from rusd.node.error_reporter import is_corruption
 from rusd.node.recovery import BOOTSTRAP_SNAPSHOT
 from rusd.pb import standby_pb2
+from rusd.pb.machine_pb2 import MachineRecord
 from rusd.pb.membership_pb2 import Resolution
 from rusd.pb.peer_pb2 import TrustedKeys
 from rusd.peers.keys import PRIVATE_KEY_BYTES
@@ -170,6 +172,18 @@ class LocalState:
     """The pending decision of `rusd conflict resolve`."""
     ends_divergence: bool = False
     """Whether a member that has stopped because of a conflict is to serve again."""
+    machine: MachineRecord | None = None
+    """What the machine knows of its cluster, if `rusd init` or `rusd join` has set it up."""
+    predates_machine: bool = False
+    """Whether this member is the only voter by its data, although the machine knows of a later
+    change of the members.
+    """
+
+    @property
+    def machine_peers(self) -> tuple[PeerUrls, ...]:
+        """The peer URLs of each other member that the machine knows."""
+        others = () if self.machine is None else self.machine.others
+        return tuple(sorted_peer_urls(each.peerURLs) for each in others)
 
 
 @dataclass(frozen=True, slots=True)
@@ -242,15 +256,16 @@ def inspect_data_dir(
     check_format(data_dir, level)
     resolution = read_pending_resolution(data_dir, now)
     force, was_forced = _read_force(config, resolution)
+    machine = read_machine(Path(config.pki_dir)) if config.pki_dir else None
     if quarantine.find_interrupted_quarantine(data_dir, config.wal_dir):
-        return LocalState(DataDirState.QUARANTINED)
+        return LocalState(DataDirState.QUARANTINED, machine=machine)
     reject_mixture(data_dir, wal_directory(data_dir, config.wal_dir))
     if restart.data_state is None:
-        local = _classify_data_dir(config, force)
+        local = _classify_data_dir(config, force, machine)
     else:
         local = LocalState(restart.data_state, restart.summary or DataSummary(), restart.error)
     if local.data_state is DataDirState.CORRUPT:
-        local = replace(local, summary=restart.summary or _summarize_corrupt_data(config))
+        local = replace(local, summary=restart.summary or summarize_stored_data(config))
         # Corrupt data is normally moved aside into a quarantine directory. A recent quarantine
         # directory, or too many of them, blocks that move, so that a failing disk gets noticed.
         # Nothing blocks the move if the database directory is gone, and only the WAL is left.
@@ -260,7 +275,7 @@ def inspect_data_dir(
     ends_divergence = force is Force.REQUESTED or restart.resume or resolution.resume
     if local.data_state in USABLE and not ends_divergence and quarantine.read_divergence(data_dir):
         local = replace(local, is_voter=False)
-    local = replace(local, force=force, was_forced=was_forced)
+    local = replace(local, force=force, was_forced=was_forced, machine=machine)
     return replace(local, resolution=resolution, ends_divergence=ends_divergence)
 
 
@@ -300,14 +315,14 @@ def read_private_key(data_dir: Path) -> bytes | None:
     return key if key is not None and len(key) == PRIVATE_KEY_BYTES else None
 
 
-def _classify_data_dir(config: Config, force: Force) -> LocalState:
+def _classify_data_dir(config: Config, force: Force, machine: MachineRecord | None) -> LocalState:
     data_dir = Path(config.data_dir)
     log = wal_directory(data_dir, config.wal_dir)
     is_forced = force is Force.REQUESTED
     if not is_forced and (reason := quarantine.read_corruption_mark(data_dir)) is not None:
         return LocalState(DataDirState.CORRUPT, error=reason)
     try:
-        local = _read_database(data_dir, log if force is Force.SPENT else None)
+        local = _read_database(data_dir, log, force, machine)
         # Check now, before RocksDB opens the database for writing, that the WAL continues from the
         # database's applied index. If the directory mixes files from two copies of the data,
         # opening it for writing would delete the files of one copy.
@@ -340,9 +355,11 @@ def _classify_data_dir(config: Config, force: Force) -> LocalState:
     return replace(local, data_state=DataDirState.RESTORED) if is_restored else local
 
 
-def _read_database(data_dir: Path, log: Path | None = None) -> LocalState | None:
-    """Returns the facts in the database, or None if there is no initialized one. Given the WAL's
-    directory `log`, they include `other_voters`. Raises CorruptBackendError and OSError.
+def _read_database(
+    data_dir: Path, log: Path, force: Force = Force.NO, machine: MachineRecord | None = None
+) -> LocalState | None:
+    """Returns the facts in the database, or None if there is no initialized one. `log` is the WAL's
+    directory. Raises CorruptBackendError and OSError.
     """
     directory = current_database(data_dir / "member")
     if not has_database(directory):
@@ -370,12 +387,40 @@ def _read_database(data_dir: Path, log: Path | None = None) -> LocalState | None
     return LocalState(
         DataDirState.ACTIVE,
         replace(summary, trusted_keys=trusted.SerializeToString()),
-        other_voters=() if log is None else _other_voters(membership, position.index, log),
+        other_voters=_other_voters(membership, position.index, log) if force is Force.SPENT else (),
         is_voter=membership.local_id in membership.conf_state.voters,
         is_standby=standby.needs_extension(role),
         saved_at=0 if pending_bump is None else pending_bump.saved_at,
         has_own_data=is_written and not role.version,
+        predates_machine=machine is not None
+        and _predates(machine, membership, position.index, log),
     )
+
+
+def _predates(machine: MachineRecord, membership: Membership, applied: int, log: Path) -> bool:
+    """Returns `LocalState.predates_machine`, given the database's members.
+
+    A sole voter fsyncs each change of the members before it applies and records it. So its own
+    data always has that change, in the database or in the WAL.
+    """
+    if membership.conf_state.voters != (membership.local_id,):
+        return False
+    known = {each.ID for each in machine.others} - membership.removed
+    # The members of `join-urls` have the ID 0, which stands for any other member.
+    if membership.removed or not membership.is_single_member:
+        known.discard(0)
+    voters = {each.ID for each in machine.others if not each.isLearner}
+    missing = {id_ for id_ in known if id_ in voters or id_ not in membership.members}
+    for entry in _read_log(log, applied, EntryKind.CONF_CHANGE)[0] if missing else ():
+        change = ConfChange.decode(entry.data)
+        if change.kind is ConfChangeKind.ADD_VOTER:
+            return False
+        missing.discard(0)
+        if decoded := MemberChange.from_conf_change(change):
+            id_ = decoded[2].member.ID
+            if change.kind is ConfChangeKind.REMOVE or id_ not in voters:
+                missing.discard(id_)
+    return bool(missing)
 
 
 def _other_voters(membership: Membership, applied: int, log: Path) -> tuple[PeerUrls, ...]:
@@ -420,22 +465,22 @@ def _has_voted_or_logged(log: Path) -> bool:
     )
 
 
-def _summarize_corrupt_data(config: Config) -> DataSummary:
-    """Summarizes a corrupt data directory from what is still readable of the identity file, the
-    database and the WAL. The summary has the highest committed log position that any of them shows.
+def summarize_stored_data(config: Config) -> DataSummary:
+    """Summarizes a data directory, even a corrupt one, from what is readable of the identity file,
+    the database and the WAL. The summary has the highest committed log position that any of them
+    shows. Raises OSError.
     """
     data_dir = Path(config.data_dir)
+    log = wal_directory(data_dir, config.wal_dir)
     summaries = [each for path in _identity_files(config) if (each := _read_identity(path))]
     with suppress(CorruptBackendError):
-        if (local := _read_database(data_dir)) is not None:
+        if (local := _read_database(data_dir, log)) is not None:
             summaries.append(local.summary)
     summary = max(summaries, key=lambda each: each.position.index, default=DataSummary())
     known = summary.position
     # Take the highest commit index in the WAL. The corrupt data is replaced automatically
     # only by a peer's copy that reaches this index, so a lower one could lose committed writes.
-    epochs, commit = _read_log(
-        wal_directory(data_dir, config.wal_dir), known.index, EntryKind.EPOCH
-    )
+    epochs, commit = _read_log(log, known.index, EntryKind.EPOCH)
     later = History([decode_epoch(each.index, each.data) for each in epochs]).position(commit)
     position = Position(commit, later.epoch or known.epoch, later.incarnation or known.incarnation)
     return replace(summary, position=position)

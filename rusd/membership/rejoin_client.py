@@ -1,23 +1,19 @@
 """Sends the rejoin requests of a process that has lost its data, and proves its credentials."""
 
 import asyncio
-from collections.abc import Sequence
 from typing import Final
 
 from google.protobuf.message import DecodeError
 
 from rusd.config import Config
 from rusd.membership.credentials import call_and_verify, prove_password, rejoin_claim, rejoin_login
-from rusd.membership.decision import Wait
-from rusd.membership.local import DataDirState, LocalState
 from rusd.membership.password_exchange import PasswordExchange
-from rusd.membership.probe import PeerUrls, ProbeResult
+from rusd.membership.probe import PeerUrls
 from rusd.node.environment import Environment
 from rusd.pb import membership_pb2 as pb
 from rusd.peers.errors import PEER_CALL_ERRORS, HandshakeRejectedError
 from rusd.peers.keys import KeyRing, Statement
 from rusd.peers.protocol import PeerMethod
-from rusd.runtime.shell import format_command
 
 _REJOIN_TIMEOUT_S: Final = 30.0
 """The timeout of a rejoin request, in seconds. It covers the peer's linearizable read, its call
@@ -86,38 +82,3 @@ class RejoinClient:
         except (*PEER_CALL_ERRORS, HandshakeRejectedError, DecodeError) as error:
             detail = str(error) or "timeout"
         return pb.RejoinResponse(code=pb.NO_RESPONSE, detail=detail)
-
-
-def wait_for_credentials(
-    config: Config, local: LocalState, own_urls: PeerUrls, replies: Sequence[ProbeResult]
-) -> Wait | None:
-    """Returns what the operator must do if a peer has rejected this process's credentials, or if it
-    has none with which to recognize the side that the operator has chosen.
-    """
-    is_unrecognized = local.data_state is DataDirState.SUPERSEDED and not any(
-        reply.is_running and reply.is_trusted for reply in replies
-    )
-    for reply in replies:
-        response = reply.rejoin_response
-        if (is_unrecognized and reply.is_running) or (
-            response and response.code == pb.CREDENTIALS_REQUIRED
-        ):
-            slot = reply.listed_local_member
-            commands = (
-                [] if slot is None else [format_command("rusd ctl member remove", f"{slot.ID:x}")]
-            )
-            if config.read_replica:
-                addition = "start it with --join and --join-credentials-file"
-            else:
-                flags = {"peer-urls": ",".join(own_urls)}
-                commands.append(format_command("rusd ctl member add", config.name, flags=flags))
-                addition = "start it again"
-            return Wait(
-                "this member has lost its key, and authentication is on. Restart it with the "
-                "current root password in --root-password-file or ETCD_ROOT_PASSWORD. Or stop it, "
-                f"move {config.data_dir} away, "
-                f"{''.join(f'run `{each}` as root, ' for each in commands)}and {addition}"
-                "; see docs/operations/membership.md",
-                needs_attention=True,
-            )
-    return None

@@ -16,6 +16,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from rusd.config import Config
+from rusd.config.machine import JOIN_URLS_FILE, MACHINE_FILE
 from rusd.config.url import LookupFailedError, look_up_hosts
 from rusd.config.validate import check_bootstrap
 from rusd.membership import decision
@@ -23,17 +24,20 @@ from rusd.membership.credentials import sign_response
 from rusd.membership.decision import (
     AddMember,
     Bootstrap,
+    CheckBootstrap,
     Facts,
     Join,
     Reclassify,
     Refuse,
+    Reinspect,
     Rejoin,
     Resume,
+    Retire,
     StartupAction,
     Wait,
 )
 from rusd.membership.join import JoinClient
-from rusd.membership.local import WITHOUT_DATA, DataDirState, LocalState, RestartError
+from rusd.membership.local import USABLE, WITHOUT_DATA, DataDirState, LocalState, RestartError
 from rusd.membership.password_exchange import PasswordExchange
 from rusd.membership.probe import (
     MAX_PROBE_TARGETS,
@@ -41,13 +45,12 @@ from rusd.membership.probe import (
     PeerUrls,
     ProbeOutcome,
     ProbeResult,
-    find_superseding_peer,
     probe,
     sorted_peer_urls,
 )
-from rusd.membership.rejoin_client import RejoinClient, wait_for_credentials
+from rusd.membership.rejoin_client import RejoinClient
 from rusd.node.environment import Environment
-from rusd.node.errors import BootstrapError
+from rusd.node.errors import BootstrapError, RetiredError
 from rusd.node.identity import MemberIdentity, bootstrap_identity
 from rusd.pb import membership_pb2 as pb
 from rusd.pb.peer_pb2 import TrustedKeys
@@ -63,8 +66,6 @@ from rusd.statemachine.revision_bump import clock_problem
 from rusd.storage.datadir import PENDING_RESTORE_DIR, MemberFile
 
 _TOKEN_BYTES: Final = 16
-_OWN_NAME_TIMEOUT_S: Final = 30.0
-"""How long a new member waits for its own name to resolve, as in etcd."""
 _FAST_POLL_INTERVAL_S: Final = 0.1
 _FAST_POLL_DURATION_S: Final = 10.0
 """Seconds after startup during which peers are probed every `_FAST_POLL_INTERVAL_S` instead of
@@ -74,6 +75,7 @@ _SLOW_POLL_INTERVAL_S: Final = 1.0
 _LOG_REPEAT_S: Final = 30.0
 _EMPTY_POSITION: Final = History([EMPTY_CLUSTER_EPOCH]).position(EMPTY_CLUSTER_EPOCH.index)
 _PHASE_BY_DISK_STATE: Final = {DataDirState.EMPTY: pb.EMPTY, DataDirState.RESTORED: pb.RESTORED}
+_FinalAction = Resume | Bootstrap | Join | Refuse | Retire | Reinspect
 
 
 async def _noop_hook(_: object) -> None:
@@ -130,6 +132,7 @@ class StartupProcedure:
         """The peer URLs to probe, as an ordered set. An unreachable peer stays in it, because it
         may hold the only copy of the cluster's data.
         """
+        self._contacts: set[PeerUrls] = set()
         self._registered_urls: dict[PeerUrls, PeerUrls] = {}
         """For each peer that has ever listed this process, the URLs under which it did. They may
         have a host name where the flags have its address.
@@ -140,12 +143,12 @@ class StartupProcedure:
         """Probes the peers until it is clear how this process starts. Returns the identity with
         which to bootstrap or join as a new member, or None to open the existing data.
 
-        Raises BootstrapError, ConfigError, OSError and RestartError.
+        Raises BootstrapError, RetiredError, ConfigError, OSError and RestartError.
         """
         local = self.local
         config = self._config
         if local.data_state in WITHOUT_DATA:
-            if not config.join:
+            if not config.join and local.machine is None:
                 await self._wait_for_own_names()
                 check_bootstrap(config)
                 self._add_targets(decision.initial_peers(config))
@@ -156,39 +159,24 @@ class StartupProcedure:
         if not self._probe_targets:
             # Most starts can be decided without probing any peer. They return here, which avoids
             # opening the peer port once for the startup and again for the member.
-            match await self._confirm(decision.decide_startup_action(self._facts()), ()):
-                case Resume() if not decision.must_verify_join_target(local, config):
-                    return None
-                case Bootstrap(identity):
-                    return identity
-                case Refuse(reason):
-                    raise BootstrapError(reason)
+            action, _ = await self._decide(None, 0.0)
+            if isinstance(action, _FinalAction):
+                return self._conclude(action, ())
+            if isinstance(action, Reclassify):
+                self.local = action.local
         self._rejoin_token = self._environment.random.randbytes(_TOKEN_BYTES)
         async with self._listen_for_peers():
             return await self._decide_until_done()
-
-    async def _confirm(
-        self, action: StartupAction, replies: Sequence[ProbeResult]
-    ) -> StartupAction:
-        """Returns `action`, or `Wait` if it creates a new cluster and a check objects to that."""
-        if isinstance(action, Bootstrap) and not any(
-            each.is_running and each.state.cluster_id == action.identity.cluster_id
-            for each in replies
-        ):
-            for check in self._bootstrap_checks:
-                if reason := await check():
-                    return Wait(reason, needs_attention=True)
-        return action
 
     async def _wait_for_own_names(self) -> None:
         """Waits until DNS resolves the host names in this member's peer URLs, which
         `check_bootstrap` needs to compare `--initial-advertise-peer-urls` with `--initial-cluster`.
         An orchestrator may publish the names only after it has started the process. The wait ends
-        after `_OWN_NAME_TIMEOUT_S`, and is skipped unless `--initial-cluster-state` is "new".
+        after `NAME_TIMEOUT_S`, and is skipped unless `--initial-cluster-state` is "new".
         """
         advertised = {url.text for url in self._config.initial_advertise_peer_urls}
         differing = sorted(advertised.symmetric_difference(self._own_urls))
-        deadline = self._loop.time() + _OWN_NAME_TIMEOUT_S
+        deadline = self._loop.time() + decision.NAME_TIMEOUT_S
         while self._config.initial_cluster_state == "new" and self._loop.time() < deadline:
             failures = [str(each) for each in await look_up_hosts(differing) if each.error]
             if not failures:
@@ -201,77 +189,103 @@ class StartupProcedure:
         mounts = self._directory_inodes()
         while True:
             elapsed = self._loop.time() - started
-            replies = await self._probe_all()
-            if self._adopt_conflict_resolution(replies) or self._has_unprobed_targets(replies):
+            replies: Sequence[ProbeResult] = await self._probe_all()
+            if self._has_unprobed_targets(replies):
                 continue
-            try:
-                action = self._decide(replies, elapsed)
-                while isinstance(action, Rejoin):
-                    replies = await self._rejoin(replies, action.target)
-                    action = self._decide(replies, elapsed)
-                if isinstance(action, AddMember):
-                    action = await self._add_member(action.via, replies)
-            except LookupFailedError as error:
-                action = Wait(str(error))
-            action = await self._confirm(action, replies)
-            if isinstance(action, Bootstrap) and self._has_unprobed_targets(replies):
-                continue
+            action, replies = await self._decide(replies, elapsed)
             if self._directory_inodes() != mounts:
-                self._log.warn("data was mounted, replaced or restored; inspecting it again")
-                raise RestartError
-            match action:
-                case Resume():
-                    return None
-                case Bootstrap(identity):
-                    return identity
-                case Join(identity):
-                    return _with_member_keys(identity, replies)
-                case Refuse(reason):
-                    raise BootstrapError(reason)
-                case Reclassify(local):
-                    self.local = local
-                    continue
-                case Wait():
-                    self._log_wait(action, replies)
-                    await self._hooks.on_wait(action)
-            is_early = elapsed < _FAST_POLL_DURATION_S and not self._config.join
-            await asyncio.sleep(_FAST_POLL_INTERVAL_S if is_early else _SLOW_POLL_INTERVAL_S)
+                action = Reinspect("data was mounted, replaced or restored; inspecting it again")
+            if isinstance(action, _FinalAction):
+                return self._conclude(action, replies)
+            if isinstance(action, Reclassify):
+                self.local = action.local
+            elif isinstance(action, Wait):
+                self._log_wait(action, replies)
+                await self._hooks.on_wait(action)
+                is_early = elapsed < _FAST_POLL_DURATION_S and not self._seeks_cluster
+                await asyncio.sleep(_FAST_POLL_INTERVAL_S if is_early else _SLOW_POLL_INTERVAL_S)
+
+    @property
+    def _seeks_cluster(self) -> bool:
+        """Whether this process looks for a running cluster, which need not list it."""
+        return bool(self._config.join) or self.local.machine is not None
 
     def _has_unprobed_targets(self, replies: Sequence[ProbeResult]) -> bool:
         """Returns whether a new peer has contacted this process since the probes began."""
         return not self._probe_targets.keys() <= {reply.urls for reply in replies}
 
-    def _decide(self, replies: Sequence[ProbeResult], elapsed_s: float) -> StartupAction:
-        """Returns the next startup action, or `Wait` if a failed DNS lookup may have led to the
-        wrong one.
-
-        The name of a dead member may never resolve again. So only a bootstrap, which would serve an
-        empty keyspace beside the real cluster, waits without a limit.
+    async def _decide(
+        self, probed: Sequence[ProbeResult] | None, elapsed_s: float
+    ) -> tuple[StartupAction, Sequence[ProbeResult]]:
+        """Asks the table, and makes the calls that it demands. Returns the first other action, and
+        the replies with those calls' responses. `probed` is None before the first probes.
         """
-        action = decision.decide_startup_action(self._facts(replies, elapsed_s))
-        if isinstance(action, Wait):
-            action = (
-                wait_for_credentials(self._config, self.local, self._own_urls, replies) or action
-            )
-        failure = next((each.lookup_error for each in replies if each.lookup_error), "")
-        is_premature = not isinstance(action, (Resume, Wait)) and elapsed_s < _OWN_NAME_TIMEOUT_S
-        if failure and (is_premature or isinstance(action, Bootstrap)):
-            return Wait(failure)
-        return action
-
-    def _facts(self, replies: Sequence[ProbeResult] = (), elapsed_s: float = 0.0) -> Facts:
         environment = self._environment
-        clock = clock_problem(environment.time(), environment.release_time, self.local.saved_at)
-        return Facts(self.local, self._config, replies, elapsed_s, clock)
+        replies = probed or ()
+        objection = None
+        try:
+            while True:
+                facts = Facts(
+                    self.local,
+                    self._config,
+                    replies,
+                    elapsed_s,
+                    clock_problem(
+                        environment.time(), environment.release_time, self.local.saved_at
+                    ),
+                    frozenset(self._contacts),
+                    has_probed=probed is not None and not self._has_unprobed_targets(replies),
+                    bootstrap_objection=objection,
+                )
+                match action := decision.decide_startup_action(facts):
+                    case Rejoin(target):
+                        replies = await self._rejoin(replies, target)
+                    case CheckBootstrap():
+                        objection = await self._find_bootstrap_objection()
+                    case AddMember(via):
+                        return await self._add_member(via, replies), replies
+                    case _:
+                        return action, replies
+        except LookupFailedError as error:
+            return Wait(str(error)), replies
+
+    async def _find_bootstrap_objection(self) -> str:
+        for check in self._bootstrap_checks:
+            if reason := await check():
+                return reason
+        return ""
+
+    def _conclude(
+        self, action: "_FinalAction", replies: Sequence[ProbeResult]
+    ) -> MemberIdentity | None:
+        """Returns the result of `run`, or raises its error."""
+        match action:
+            case Resume():
+                return None
+            case Bootstrap(identity):
+                return identity
+            case Join(identity):
+                return _with_member_keys(identity, replies)
+            case Refuse(reason):
+                raise BootstrapError(reason)
+            case Retire(reason):
+                raise RetiredError(reason)
+            case Reinspect(reason):
+                self._log.warn(reason)
+                raise RestartError
 
     def _directory_inodes(self) -> list[tuple[int, int] | None]:
         """Returns device and inode of the paths that a mount, a restore or an operator's
-        confirmation of `--force-new-cluster` changes.
+        confirmation changes.
         """
         found: list[tuple[int, int] | None] = []
         root = Path(self._config.data_dir)
         paths = [root, root / "member", root / PENDING_RESTORE_DIR, MemberFile.FORCED.path(root)]
-        for path in [*paths, Path(self._config.wal_dir)] if self._config.wal_dir else paths:
+        if self._config.wal_dir:
+            paths.append(Path(self._config.wal_dir))
+        if self._config.pki_dir:
+            paths += (Path(self._config.pki_dir, each) for each in (MACHINE_FILE, JOIN_URLS_FILE))
+        for path in paths:
             try:
                 status = path.stat()
                 found.append((status.st_dev, status.st_ino))
@@ -294,25 +308,25 @@ class StartupProcedure:
         """Adds the peer URLs of a member that has contacted this starting process to the peers to
         probe. That member's cluster may expect this process to be one of its members.
         """
-        local = self.local
         contact = sorted_peer_urls(urls)
-        if local.data_state is not DataDirState.ACTIVE:
+        if contact and len(self._contacts) < MAX_PROBE_TARGETS:
+            self._contacts.add(contact)
+        if self.local.data_state is not DataDirState.ACTIVE:
             self._add_targets([contact])
-        elif contact in local.other_voters or (contact and contact not in local.summary.peers):
-            # A voter is alive, even if this process cannot dial it.
-            self.local = replace(local, other_voters=())
 
     async def _probe_all(self) -> list[ProbeResult]:
         """Probes the known peers and the URLs of `--join`, then any further members that those
         peers list. Returns all results.
         """
+        if self.local.data_state not in USABLE:
+            self._add_targets(self.local.machine_peers)
         replies = list(await asyncio.gather(*map(self._probe, self._probe_targets)))
         if self.local.data_state in (*WITHOUT_DATA, DataDirState.ACTIVE):
             replies += await asyncio.gather(*(self._probe_join(u.text) for u in self._config.join))
         for reply in replies:
             if (
                 reply.is_running
-                and (reply.listed_local_member is not None or self._config.join)
+                and (reply.listed_local_member is not None or self._seeks_cluster)
                 and self._should_probe_members_of(reply)
             ):
                 members = (
@@ -384,38 +398,6 @@ class StartupProcedure:
             listed_local_member=slot,
             ever_listed_local_member=reply.urls in self._registered_urls,
         )
-
-    def _adopt_conflict_resolution(self, replies: Sequence[ProbeResult]) -> bool:
-        """Checks whether a peer reports that an operator has rejected the local data with `rusd
-        conflict resolve`. If so, sets the data's state to SUPERSEDED, and returns True.
-
-        Raises RestartError if the decision no longer applies.
-        """
-        summary = self.local.summary
-        if (
-            self.local.data_state is DataDirState.SUPERSEDED
-            and any(reply.urls in summary.peers and reply.phase is not None for reply in replies)
-            and not any(reply.supersedes(summary.member_id) for reply in replies)
-            # The decisions of a member that is not recognized are unknown, and not withdrawn.
-            and not any(
-                x.urls in summary.peers and x.is_running and not x.is_trusted for x in replies
-            )
-        ):
-            self._log.warn("the operator's decision no longer applies; keeping this member's data")
-            raise RestartError
-        found = find_superseding_peer(replies, summary.member_id, summary.compare)
-        if found is None or self.local.data_state not in (
-            DataDirState.RESTORED,
-            DataDirState.STALE,
-            DataDirState.CORRUPT,
-        ):
-            return False
-        chosen, own = found
-        summary = replace(summary, own_urls=own, peers=(chosen.urls,))
-        self.local = replace(
-            self.local, data_state=DataDirState.SUPERSEDED, summary=summary, error=""
-        )
-        return True
 
     # The methods below carry out the startup actions.
 
@@ -501,7 +483,8 @@ class StartupProcedure:
             name=self._config.name,
         )
         config = self._config
-        if disk is DataDirState.EMPTY and config.initial_cluster_state == "new" and not config.join:
+        is_initial = config.initial_cluster_state == "new" and not self._seeks_cluster
+        if disk is DataDirState.EMPTY and is_initial:
             identity = bootstrap_identity(config)
             state.members.extend((identity.member, *identity.other_members))
         if summary.cluster_id:

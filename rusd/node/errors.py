@@ -97,5 +97,9 @@ class BootstrapError(Exception):
     """
 
 
+class RetiredError(BootstrapError):
+    """The cluster has removed the member of a machine from `rusd init` or `rusd join`."""
+
+
 class CorruptDataDirError(Exception):
     """The files in the data directory are inconsistent with each other."""

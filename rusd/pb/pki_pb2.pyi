@@ -101,34 +101,44 @@ class IssueResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., record: _Optional[_Union[Record, _Mapping]] = ..., certificate: _Optional[str] = ..., ca: _Optional[str] = ..., peer_certificate: _Optional[str] = ..., peer_ca: _Optional[str] = ..., endpoints: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class JoinRequest(_message.Message):
-    __slots__ = ("attempt", "peer_url", "name", "host_name", "replaces", "is_read_replica")
+    __slots__ = ("attempt", "peer_url", "name", "host_name", "replaces", "is_read_replica", "may_remove", "is_returning", "cluster_id")
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     PEER_URL_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     HOST_NAME_FIELD_NUMBER: _ClassVar[int]
     REPLACES_FIELD_NUMBER: _ClassVar[int]
     IS_READ_REPLICA_FIELD_NUMBER: _ClassVar[int]
+    MAY_REMOVE_FIELD_NUMBER: _ClassVar[int]
+    IS_RETURNING_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     attempt: bytes
     peer_url: str
     name: str
     host_name: str
     replaces: str
     is_read_replica: bool
-    def __init__(self, attempt: _Optional[bytes] = ..., peer_url: _Optional[str] = ..., name: _Optional[str] = ..., host_name: _Optional[str] = ..., replaces: _Optional[str] = ..., is_read_replica: _Optional[bool] = ...) -> None: ...
+    may_remove: int
+    is_returning: bool
+    cluster_id: int
+    def __init__(self, attempt: _Optional[bytes] = ..., peer_url: _Optional[str] = ..., name: _Optional[str] = ..., host_name: _Optional[str] = ..., replaces: _Optional[str] = ..., is_read_replica: _Optional[bool] = ..., may_remove: _Optional[int] = ..., is_returning: _Optional[bool] = ..., cluster_id: _Optional[int] = ...) -> None: ...
 
 class JoinResponse(_message.Message):
-    __slots__ = ("header", "state", "name", "members", "lost")
+    __slots__ = ("header", "state", "name", "members", "lost", "is_admitted", "unreachable")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     LOST_FIELD_NUMBER: _ClassVar[int]
+    IS_ADMITTED_FIELD_NUMBER: _ClassVar[int]
+    UNREACHABLE_FIELD_NUMBER: _ClassVar[int]
     header: _rpc_pb2.ResponseHeader
     state: State
     name: str
     members: _containers.RepeatedCompositeFieldContainer[_rpc_pb2.Member]
     lost: _rpc_pb2.Member
-    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., state: _Optional[_Union[State, _Mapping]] = ..., name: _Optional[str] = ..., members: _Optional[_Iterable[_Union[_rpc_pb2.Member, _Mapping]]] = ..., lost: _Optional[_Union[_rpc_pb2.Member, _Mapping]] = ...) -> None: ...
+    is_admitted: bool
+    unreachable: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., state: _Optional[_Union[State, _Mapping]] = ..., name: _Optional[str] = ..., members: _Optional[_Iterable[_Union[_rpc_pb2.Member, _Mapping]]] = ..., lost: _Optional[_Union[_rpc_pb2.Member, _Mapping]] = ..., is_admitted: _Optional[bool] = ..., unreachable: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ListRequest(_message.Message):
     __slots__ = ()

@@ -5,6 +5,7 @@ New keys are ECDSA P-256, because signing is fast. Their files are readable only
 
 import datetime
 import ipaddress
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -86,13 +87,16 @@ class CertificateAuthority:
     credential: Credential
     revoked_serials: list[int] = field(default_factory=list)
     """Serial numbers of the revoked certificates."""
+    now: float | None = None
+    """The Unix time with which the CA dates what it signs; None for the system's clock."""
 
     @classmethod
-    def create(cls, name: str, days: float = 3650) -> Self:
+    def create(cls, name: str, days: float = 3650, now: float | None = None) -> Self:
         """Creates a root CA with a self-signed certificate."""
         key = generate_key()
         subject = _distinguished_name(name)
-        return cls(Credential(_ca_certificate(subject, subject, key.public_key(), key, days), key))
+        certificate = _ca_certificate(subject, subject, key.public_key(), key, _date(now), days)
+        return cls(Credential(certificate, key), now=now)
 
     def create_intermediate(self, name: str, days: float = 3650) -> "CertificateAuthority":
         """Creates an intermediate CA, signed by this one."""
@@ -107,6 +111,7 @@ class CertificateAuthority:
             issuer.certificate.subject,
             other.credential.key.public_key(),
             issuer.key,
+            _date(self.now),
             days,
         )
 
@@ -148,18 +153,17 @@ class CertificateAuthority:
         usages += [ExtendedKeyUsageOID.CLIENT_AUTH] * client
         usages += [ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE] * any_usage
         authority = self.credential
+        names = _distinguished_name(common_name), authority.certificate.subject
         builder = (
-            _certificate_builder(
-                _distinguished_name(common_name), authority.certificate.subject, key, days, serial
-            )
+            _certificate_builder(*names, key, _date(self.now), days, serial)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(_key_usage(signs_certificates=False), critical=True)
             .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
             .add_extension(_key_identifier(authority), critical=False)
         )
         if hosts:
-            names = x509.SubjectAlternativeName(map(_general_name, hosts))
-            builder = builder.add_extension(names, critical=False)
+            alternatives = x509.SubjectAlternativeName(map(_general_name, hosts))
+            builder = builder.add_extension(alternatives, critical=False)
         return builder.sign(authority.key, SHA256())
 
     def revoke(self, credential: Credential) -> None:
@@ -168,7 +172,7 @@ class CertificateAuthority:
 
     def build_crl(self, encoding: Encoding = Encoding.PEM, days: float = 30) -> bytes:
         """Returns a signed certificate revocation list (CRL) that is valid for `days`."""
-        now = datetime.datetime.now(datetime.UTC)
+        now = _date(self.now)
         builder = (
             x509.CertificateRevocationListBuilder()
             .issuer_name(self.credential.certificate.subject)
@@ -235,10 +239,18 @@ def _general_name(host: str) -> x509.GeneralName:
         return x509.DNSName(host)
 
 
+def _date(now: float | None) -> datetime.datetime:
+    return datetime.datetime.fromtimestamp(time.time() if now is None else now, datetime.UTC)
+
+
 def _certificate_builder(
-    subject: x509.Name, issuer: x509.Name, key: _PublicKey, days: float, serial: int = 0
+    subject: x509.Name,
+    issuer: x509.Name,
+    key: _PublicKey,
+    now: datetime.datetime,
+    days: float,
+    serial: int = 0,
 ) -> x509.CertificateBuilder:
-    now = datetime.datetime.now(datetime.UTC)
     expires_at = now + days * _DAY
     return (
         x509.CertificateBuilder()
@@ -256,10 +268,11 @@ def _ca_certificate(
     issuer: x509.Name,
     key: _PublicKey,
     signer: _PrivateKey,
+    now: datetime.datetime,
     days: float,
 ) -> x509.Certificate:
     return (
-        _certificate_builder(subject, issuer, key, days)
+        _certificate_builder(subject, issuer, key, now, days)
         .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
         .add_extension(_key_usage(signs_certificates=True), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)

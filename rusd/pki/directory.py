@@ -1,33 +1,30 @@
 """The files of `--pki-dir`.
 
 `authority.json` has the `State`, with the CAs' keys. `PkiDirectory.refresh` derives the PEM files
-that the member's TLS flags name from it, so an interrupted change is completed by the next call.
+that the member's TLS flags name from it, so the next call completes an interrupted change, and
+repairs a lost or corrupt file.
 A renewal keeps the private key. It therefore replaces a single file, and no reader ever sees a
 certificate with the wrong key.
 """
 
+import ipaddress
+import re
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from cryptography import x509
 from google.protobuf import json_format
 
-from rusd.config.join_defaults import JOIN_URLS_FILE
 from rusd.pb import pki_pb2 as pb
 from rusd.pki import state as pki
-from rusd.pki.authority import (
-    LOCAL_HOSTS,
-    CertificateAuthority,
-    decode_key,
-    encode_key,
-    generate_key,
-    write_file,
-)
+from rusd.pki.authority import LOCAL_HOSTS, decode_key, encode_key, generate_key
 from rusd.pki.state import PkiError, Port
-from rusd.runtime.files import exists
-from rusd.tls.chain import subject_alt_names
+from rusd.runtime.files import replace_owned_file
+from rusd.tls.chain import CERTIFICATE_PARSE_ERRORS, subject_alt_names
 from rusd.tls.pem import find_blocks
 
 STATE_FILE: Final = "authority.json"
@@ -44,13 +41,35 @@ _RENEWAL_FRACTION: Final = 0.5
 """A certificate is renewed when no more than this part of its lifetime remains."""
 _CRL_DAYS: Final = 3650
 """A revocation list lasts as long as its CA, because every change replaces it at once."""
+_SHARED_BEGIN: Final = b"# The setting client-ca of `rusd config` begins here.\n"
+_SHARED_END: Final = b"# The setting client-ca ends here.\n"
+"""These lines tell the cluster's further CAs from those that an operator has appended to the file.
+An editor may have changed their line breaks, so the pattern leaves those out.
+"""
+_SHARED_SECTION: Final = re.compile(
+    re.escape(_SHARED_BEGIN.strip()) + b"(.*?)(?:" + re.escape(_SHARED_END.strip()) + rb"|\Z)",
+    re.DOTALL,
+)
+_REPAIR: Final = "run `rusd invite` on another machine, and `rusd join` with that token on this one"
+
+
+@dataclass(frozen=True, slots=True)
+class SharedTrust:
+    """The cluster's settings that decide the contents of a member's certificate files."""
+
+    hosts: Sequence[str]
+    """The further names in the member's certificates. They replace those that it had."""
+    client_cas: bytes
+    """The further CAs of the client port, in PEM format."""
 
 
 class PkiDirectory:
     """One member's CAs and certificates. All methods block, and raise OSError and PkiError."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, time: Callable[[], float] = time.time) -> None:
+        """`time` returns the Unix time."""
         self.path = path
+        self._time = time
 
     def server_flags(self) -> dict[str, str]:
         """Returns the flags with which a member uses these files."""
@@ -68,9 +87,18 @@ class PkiDirectory:
         return str(path / "client-ca.crt"), str(path / "root.crt"), str(path / "root.key")
 
     def hosts(self) -> list[str]:
-        """Returns the names and addresses in the member's certificate."""
-        names, addresses = subject_alt_names(pki.decode(self._read("server.crt").decode()))
-        return names + addresses
+        """Returns the names and addresses in the member's certificate; none if it is lost."""
+        return _hosts_of(self._read_leaf("server"))
+
+    def own_files(self) -> list[Path]:
+        """Returns the paths of the files that this class writes, with the CAs' keys last."""
+        derived = (*CERTIFICATE_FILES.values(), "root.crt", "root.key", "client.crl", "peer.crl")
+        return [self.path / name for name in (*derived, STATE_FILE)]
+
+    def appended_cas(self, state: pb.State, port: Port) -> list[bytes]:
+        """Returns the CAs that an operator has added to a port's file on this machine alone."""
+        content = _SHARED_SECTION.sub(b"", self._read(f"{port}-ca.crt"))
+        return _foreign_cas(content, state, port)
 
     def load(self) -> pb.State:
         """Returns the stored state."""
@@ -78,10 +106,12 @@ class PkiDirectory:
         try:
             state = json_format.Parse(path.read_bytes(), pb.State(), ignore_unknown_fields=True)
             for port in ("client", "peer"):
-                pki.signer(state, port)
+                pki.signer(state, port, self._time())
+        except FileNotFoundError:
+            raise PkiError(f"{path} is missing: {_REPAIR}") from None
         except (json_format.ParseError, ValueError, IndexError):
             # The parser's message is left out, because it may quote a key.
-            raise PkiError(f"{path} is corrupt: copy that file from another member") from None
+            raise PkiError(f"{path} is corrupt: {_REPAIR}") from None
         return state
 
     def save(self, state: pb.State) -> None:
@@ -89,35 +119,40 @@ class PkiDirectory:
         text = json_format.MessageToJson(state, preserving_proto_field_name=True)
         self._write(STATE_FILE, f"{text}\n".encode())
 
-    def save_join_urls(self, urls: Sequence[str]) -> None:
-        """Stores the other members' peer URLs, by which this one finds them after a disk loss."""
-        self._write(JOIN_URLS_FILE, "".join(f"{url}\n" for url in sorted(urls)).encode())
-
-    def refresh(self, state: pb.State, member: str, hosts: Sequence[str]) -> pb.State:
+    def refresh(
+        self, state: pb.State, member: str, hosts: Sequence[str], shared: SharedTrust | None = None
+    ) -> pb.State:
         """Brings the PEM files up to date with the stored `state`, and renews the certificates that
         are due. Returns the state, which has a new record if root's certificate was renewed.
 
-        The member's certificates are valid for `hosts`, and keep the names that they had.
+        The member's certificates are valid for `hosts`. Without `shared`, the files keep the
+        further names and CAs that they had.
         """
         # New CAs are trusted before they are used.
-        self._write_trusted(state, "client")
-        self._write_trusted(state, "peer")
+        self._write_trusted(state, "client", None if shared is None else shared.client_cas)
+        self._write_trusted(state, "peer", b"")
         self._write_crl(state, "client")
         self._write_crl(state, "peer")
-        hosts = [*hosts, *LOCAL_HOSTS]
+        further = self.hosts() if shared is None else shared.hosts
+        hosts = list(dict.fromkeys(map(canonical_host, (*hosts, *LOCAL_HOSTS, *further))))
         state = self._renew(state, "peer", "peer", pki.PEER_COMMON_NAME, hosts)
         # A member presents its server certificate when it adds itself to the cluster, which only
         # root may do. That key is no more exposed than the CAs' keys beside it.
         state = self._renew(state, "client", "server", pki.ROOT_USER, hosts)
         return self._renew(state, "client", "root", pki.ROOT_USER, holder=member)
 
-    def _write_trusted(self, state: pb.State, port: Port) -> None:
-        """Writes a port's CA file. It keeps the CAs that the operator has appended."""
+    def _write_trusted(self, state: pb.State, port: Port, shared: bytes | None) -> None:
+        """Writes a port's CA file, with the `shared` CAs or else those that it had. It keeps the
+        CAs that the operator has appended.
+        """
         name = f"{port}-ca.crt"
-        own = {each.certificate.encode() for each in pki.authorities(state, port)}
-        appended = [x for x in find_blocks(self._read(name), "CERTIFICATE") if x not in own]
+        if shared is None:
+            shared = b"".join(_SHARED_SECTION.findall(self._read(name)))
+        further = _foreign_cas(shared, state, port)
+        appended = [each for each in self.appended_cas(state, port) if each not in further]
         trusted = [each.certificate.encode() for each in pki.trusted(state, port)]
-        self._write(name, b"".join((*trusted, *appended)))
+        section = (_SHARED_BEGIN, *further, _SHARED_END) if further else ()
+        self._write(name, b"".join((*trusted, *section, *appended)))
 
     def _write_crl(self, state: pb.State, port: Port) -> None:
         """Writes a port's revocation lists. It keeps the lists that the operator has appended."""
@@ -135,12 +170,9 @@ class PkiDirectory:
             else:
                 # Safety: dropping the list of an appended CA would undo its revocations.
                 appended.append(block)
-        signers = [
-            CertificateAuthority(pki.load(each).credential, serials)
-            for each, serials in zip(
-                pki.trusted(state, port), pki.revoked_serials(state, port), strict=True
-            )
-        ]
+        signers = [pki.load(each, self._time()) for each in pki.trusted(state, port)]
+        for signer, serials in zip(signers, pki.revoked_serials(state, port), strict=True):
+            signer.revoked_serials = serials
         if stored != {x.credential.certificate.subject: x.revoked_serials for x in signers}:
             lists = [each.build_crl(days=_CRL_DAYS) for each in signers]
             self._write(name, b"".join((*lists, *appended)))
@@ -155,30 +187,26 @@ class PkiDirectory:
         holder: str = "",
     ) -> pb.State:
         """Keeps `stem`.crt and `stem`.key valid. With a `holder`, the certificate gets a record."""
-        try:
-            blocks = find_blocks(self._read(f"{stem}.crt"), "CERTIFICATE")
-            leaf = pki.decode(blocks[0].decode()) if blocks else None
-            revoked = {each.serial for each in state.records if each.is_revoked}
-            key_pem = self._read(f"{stem}.key")
-            # Safety: the key of a revoked certificate may have leaked, so it is not used again.
-            if not key_pem or (leaf is not None and pki.serial_of(leaf) in revoked):
-                key_pem = encode_key(generate_key())
-                self._write(f"{stem}.key", key_pem)
-            key = decode_key(key_pem).public_key()
-        except ValueError:
-            raise PkiError(
-                f"{self.path / stem}.crt or {stem}.key is corrupt: delete both, and the running "
-                "member creates them again"
-            ) from None
-        had = [host for kind in subject_alt_names(leaf) for host in kind] if leaf else []
+        leaf = self._read_leaf(stem)
+        revoked = {each.serial for each in state.records if each.is_revoked}
+        key = None
+        # Safety: the key of a revoked certificate may have leaked, so it is not used again.
+        if leaf is None or pki.serial_of(leaf) not in revoked:
+            with suppress(ValueError):
+                key = decode_key(self._read(f"{stem}.key"))
+        if key is None:
+            key = generate_key()
+            self._write(f"{stem}.key", encode_key(key))
+        now = self._time()
         if (
             leaf is None
-            or leaf.public_key() != key
-            or not set(hosts) <= set(had)
-            or _is_due(leaf, pki.signer(state, port).credential.certificate, state)
+            or leaf.public_key() != key.public_key()
+            or set(hosts) != set(_hosts_of(leaf))
+            or _is_due(leaf, pki.decode(pki.trusted(state, port)[-1].certificate), state, now)
         ):
-            all_hosts = list(dict.fromkeys((*had, *hosts)))
-            leaf = pki.sign(state, port, key, name, state.member_lifetime_s, all_hosts)
+            leaf = pki.sign(
+                state, port, key.public_key(), name, state.member_lifetime_s, hosts, now=now
+            )
             if holder:
                 # The record is stored first, so that no certificate exists that cannot be revoked.
                 state = pki.with_records(state, pki.record_of(leaf, pb.Record.MACHINE, holder))
@@ -193,14 +221,39 @@ class PkiDirectory:
         except FileNotFoundError:
             return b""
 
+    def _read_leaf(self, stem: str) -> x509.Certificate | None:
+        """Returns the certificate in `stem`.crt; None if it is lost or corrupt."""
+        try:
+            return pki.decode(find_blocks(self._read(f"{stem}.crt"), "CERTIFICATE")[0].decode())
+        except (IndexError, *CERTIFICATE_PARSE_ERRORS):
+            return None
+
     def _write(self, name: str, content: bytes) -> None:
-        """Replaces a file unless it is unchanged, because the member reloads every changed file."""
-        if self._read(name) != content or not exists(self.path / name):
-            write_file(self.path / name, content, 0o600)
+        replace_owned_file(self.path / name, content)
 
 
-def _is_due(leaf: x509.Certificate, ca: x509.Certificate, state: pb.State) -> bool:
-    now = time.time()
+def canonical_host(host: str) -> str:
+    """Returns a name or an IP address as a certificate shows it."""
+    try:
+        return str(ipaddress.ip_address(host))
+    except ValueError:
+        return host
+
+
+def _hosts_of(leaf: x509.Certificate | None) -> list[str]:
+    return [host for kind in subject_alt_names(leaf) for host in kind] if leaf else []
+
+
+def _foreign_cas(content: bytes, state: pb.State, port: Port) -> list[bytes]:
+    """Returns the certificates of a PEM file that are not the cluster's own CAs.
+
+    Safety: an own CA that counted as a further one would stay trusted after a rotation.
+    """
+    own = {each.certificate.encode() for each in pki.authorities(state, port)}
+    return [each for each in find_blocks(content, "CERTIFICATE") if each not in own]
+
+
+def _is_due(leaf: x509.Certificate, ca: x509.Certificate, state: pb.State, now: float) -> bool:
     is_old = pki.expiry(leaf) - now <= _RENEWAL_FRACTION * state.member_lifetime_s
     return (
         leaf.issuer != ca.subject

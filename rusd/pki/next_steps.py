@@ -1,11 +1,13 @@
 """What an operator is told once a member with `--pki-dir` is ready."""
 
-from rusd.config.join_defaults import read_join_urls
+from pathlib import Path
+
+from rusd.config.machine import read_machine
 
 
 def next_steps(pki_dir: str) -> str:
     """Returns the commands to run next, which depend on the size of the cluster."""
-    count = 1 + len(read_join_urls(pki_dir))
+    count = 1 + len(read_machine(Path(pki_dir)).others)
     steps = {
         "rusd invite": "print a token for one further machine",
         "rusd join TOKEN --address ADDRESS": "run that on the further machine",

@@ -8,6 +8,9 @@ any other.
 A rotation adds a generation, which signs at once. Its CAs are cross-signed by the previous ones,
 as in Docker Swarm, so a client or a member that knows only those still verifies its certificates.
 The previous generation is retired once nothing depends on it.
+
+A parameter `now` is the Unix time by the caller's clock. If it is optional, None means the
+system's.
 """
 
 import hashlib
@@ -37,18 +40,18 @@ class PkiError(Exception):
     """A request or a file is unusable. The message says why and what to do, and has no secret."""
 
 
-def create_state(member_lifetime_s: int) -> pb.State:
+def create_state(member_lifetime_s: int, now: float | None = None) -> pb.State:
     """Returns the state of a new cluster."""
-    return with_new_generation(pb.State(member_lifetime_s=member_lifetime_s))
+    return with_new_generation(pb.State(member_lifetime_s=member_lifetime_s), now)
 
 
-def with_new_generation(state: pb.State) -> pb.State:
+def with_new_generation(state: pb.State, now: float | None = None) -> pb.State:
     """Returns `state` with new CAs, which begins a rotation if it had others."""
     suffix = secrets.token_hex(4)
 
     def create(port: Port) -> pb.Authority:
-        new = CertificateAuthority.create(f"rusd {port} CA {suffix}")
-        cross = encode(signer(state, port).cross_sign(new)) if state.generations else ""
+        new = CertificateAuthority.create(f"rusd {port} CA {suffix}", now=now)
+        cross = encode(signer(state, port, now).cross_sign(new)) if state.generations else ""
         return pb.Authority(
             certificate=new.credential.certificate_pem.decode(),
             key=new.credential.key_pem.decode(),
@@ -86,7 +89,7 @@ def with_records(state: pb.State, *records: pb.Record) -> pb.State:
 
 
 def merge(one: pb.State, other: pb.State) -> pb.State:
-    """Returns the state that has the changes of both, without the records that no longer matter."""
+    """Returns the state that has the changes of both, without the records of retired CAs."""
     generations: dict[str, pb.Generation] = {}
     for generation in (*one.generations, *other.generations):
         # Safety: a retired generation wins, or a member with an old copy would revive its CAs.
@@ -102,13 +105,22 @@ def merge(one: pb.State, other: pb.State) -> pb.State:
         # Safety: merging skips unset fields, so a revocation and a redemption are never undone.
         records.setdefault(record.serial, pb.Record()).MergeFrom(record)
     issuers = issuer_names(merged)
-    merged.records.extend(
-        record
-        for _, record in sorted(records.items())
-        # Safety: a revocation outlives the expiry, because this machine's clock may be ahead.
-        if record.issuer in issuers and (record.is_revoked or not has_expired(record))
-    )
+    merged.records.extend(each for _, each in sorted(records.items()) if each.issuer in issuers)
     return merged
+
+
+def without_expired(state: pb.State, now: float) -> pb.State:
+    """Returns `state` without the records of expired certificates."""
+    # Safety: a revocation outlives the expiry, because this machine's clock may be ahead.
+    kept = [each for each in state.records if each.is_revoked or not has_expired(each, now)]
+    return pb.State(
+        generations=state.generations, records=kept, member_lifetime_s=state.member_lifetime_s
+    )
+
+
+def is_same_cluster(one: pb.State, other: pb.State) -> bool:
+    """Returns whether two states have the same origin."""
+    return one.generations[0].client.certificate == other.generations[0].client.certificate
 
 
 def digest(state: pb.State) -> bytes:
@@ -131,15 +143,15 @@ def issuer_names(state: pb.State) -> list[str]:
     return [common_name(decode(each.certificate).subject) for each in trusted(state, "client")]
 
 
-def load(authority: pb.Authority) -> CertificateAuthority:
+def load(authority: pb.Authority, now: float | None = None) -> CertificateAuthority:
     """Returns a trusted CA, ready to sign. Raises ValueError."""
     key = decode_key(authority.key.encode())
-    return CertificateAuthority(Credential(decode(authority.certificate), key))
+    return CertificateAuthority(Credential(decode(authority.certificate), key), now=now)
 
 
-def signer(state: pb.State, port: Port) -> CertificateAuthority:
+def signer(state: pb.State, port: Port, now: float | None = None) -> CertificateAuthority:
     """Returns the CA that signs a port's new certificates."""
-    return load(trusted(state, port)[-1])
+    return load(trusted(state, port)[-1], now)
 
 
 def sign(
@@ -150,12 +162,14 @@ def sign(
     lifetime_s: float,
     hosts: Sequence[str] = (),
     serial: int = 0,
+    now: float | None = None,
 ) -> x509.Certificate:
     """Issues a certificate that expires no later than its CA. Only one with `hosts` is valid for a
     server, so that no client can pose as a member. Raises PkiError.
     """
-    authority = signer(state, port)
-    remaining_s = expiry(authority.credential.certificate) - time.time()
+    now = time.time() if now is None else now
+    authority = signer(state, port, now)
+    remaining_s = expiry(authority.credential.certificate) - now
     if remaining_s <= 0:
         raise PkiError("the cluster's CA has expired, by this machine's clock")
     days = min(lifetime_s, remaining_s) / DAY_S
@@ -204,14 +218,14 @@ def revoked_serials(state: pb.State, port: Port) -> list[list[int]]:
     return [[int(x.serial, 16) for x in revoked if x.issuer == ca] for ca in issuer_names(state)]
 
 
-def has_expired(record: pb.Record) -> bool:
+def has_expired(record: pb.Record, now: float) -> bool:
     """Returns whether a certificate has expired."""
-    return record.expires_at <= time.time()
+    return record.expires_at <= now
 
 
-def is_valid(record: pb.Record) -> bool:
+def is_valid(record: pb.Record, now: float) -> bool:
     """Returns whether a certificate is neither revoked nor expired."""
-    return not record.is_revoked and not has_expired(record)
+    return not record.is_revoked and not has_expired(record, now)
 
 
 def serial_of(certificate: x509.Certificate) -> str:

@@ -27,11 +27,11 @@ The protocol:
 4. The member requires a record of that common name that it has issued itself, and that is neither
    expired, revoked nor redeemed. A single member decides, under a lock, so a token cannot be
    redeemed twice. A request that it rejects for another reason, such as a name that is taken,
-   leaves the token unused. It stores a digest of the request in the record, durably, and then
-   responds with the `State`, which has the CAs' keys. Only the identical request, with its
-   `attempt`, can be repeated, so that a lost response does not cost the token.
+   leaves the token unused. It adds a learner at the machine's peer URL, durably stores a digest of
+   the `attempt` in the record, and then responds with the `State`, which has the CAs' keys. Only a
+   request with that `attempt` can follow, so that a lost response does not cost the token.
 5. `rusd join` stores the state with the invitation revoked, generates its own keys, and issues its
-   certificates. Its member joins as with `--join`, and spreads the revocation, after which the
+   certificates. Its member starts as that learner, and spreads the revocation, after which the
    invitation's certificate no longer passes a handshake.
 
 An unused token is therefore worth as much as root's certificate. Between steps 4 and 5, a copy of
@@ -44,8 +44,9 @@ import re
 import ssl
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from itertools import accumulate
 from socket import create_connection
 from typing import Final
 
@@ -100,24 +101,24 @@ def format_token(token: Token) -> str:
 
 
 def parse_token(text: str) -> Token:
-    """Returns the token in a result of `format_token`, which may have been wrapped into lines.
+    """Returns the token in a text with a result of `format_token`. That may be in quotes, be
+    wrapped into lines, or have other text around it.
 
     Raises PkiError, whose message never repeats the text.
     """
-    word = "".join(text.split())
-    if not word.startswith(PREFIX) or len(word) > MAX_TOKEN_CHARACTERS:
+    match = re.search(rf"{PREFIX}([\w\s-]*)", text, re.ASCII)
+    if match is None:
         raise PkiError(f"this is not a token: `rusd invite` prints one, which begins with {PREFIX}")
-    encoded = word.removeprefix(PREFIX)
-    try:
-        if not re.fullmatch(r"[A-Za-z0-9_-]+", encoded):
-            raise ValueError
-        content = base64.urlsafe_b64decode(encoded + "==")
-        body = content[:-_CHECKSUM_BYTES]
-        if body + _checksum(body) != content:
-            raise ValueError
-        return _parse_body(body)
-    except CERTIFICATE_PARSE_ERRORS:
-        raise PkiError("the token is incomplete or mistyped: copy all of it again") from None
+    if text.count(PREFIX) > 1:
+        raise PkiError("this is more than one token: give each machine its own")
+    # Only the checksum tells the token's last line from the words that follow it.
+    for encoded in accumulate(match[1][: 2 * MAX_TOKEN_CHARACTERS].split()):
+        with suppress(*CERTIFICATE_PARSE_ERRORS):
+            content = base64.urlsafe_b64decode(encoded + "==")
+            body = content[:-_CHECKSUM_BYTES]
+            if body + _checksum(body) == content:
+                return _parse_body(body)
+    raise PkiError("the token is incomplete or mistyped: copy all of it again")
 
 
 def _parse_body(body: bytes) -> Token:

@@ -72,6 +72,21 @@ def atomic_output_file(
             sync_directory(path.parent)
 
 
+def replace_owned_file(path: Path, content: bytes) -> None:
+    """Durably replaces a private file, unless it is unchanged. Raises OSError.
+
+    The file belongs to the owner of its directory, so that a member can read what root has written.
+    """
+    with suppress(FileNotFoundError):
+        if path.read_bytes() == content:
+            return
+    directory = path.parent.stat()
+    with atomic_output_file(path) as file:
+        if os.geteuid() == 0 and directory.st_uid != 0:
+            os.fchown(file.fileno(), directory.st_uid, directory.st_gid)
+        file.write(content)
+
+
 def sync_directory(path: Path) -> None:
     """Fsyncs a directory, which makes creations, renames and deletions in it durable."""
     fd = os.open(path, os.O_RDONLY)

@@ -16,6 +16,7 @@ from rusd.maintenance.cluster_settings import ClusterSettings
 from rusd.maintenance.conditions import Condition
 from rusd.maintenance.diagnostics import Finding
 from rusd.maintenance.revision_times import RevisionTimeIndex
+from rusd.membership.reconfiguration import MembershipChanger
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.node.entry_applier import EntryApplier
 from rusd.node.environment import Environment
@@ -82,6 +83,7 @@ class Node(Protocol):
     headers: ResponseHeaderEncoder
     peers: PeerTransport
     leadership: LeadershipPolicy
+    membership_changer: MembershipChanger
     remediation_log: RemediationLog
     settings: ClusterSettings
 

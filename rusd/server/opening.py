@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from rusd.config import Config
+from rusd.config.machine import retire_machine
 from rusd.membership.decision import force_again_advice
 from rusd.membership.discovery import discover_initial_cluster
 from rusd.membership.local import (
@@ -28,9 +29,11 @@ from rusd.membership.local import (
     read_private_key,
     record_force,
 )
+from rusd.membership.machine_recorder import record_start
 from rusd.membership.resolution import record_restart
 from rusd.membership.startup import StartupHooks, StartupProcedure
 from rusd.node.environment import Environment
+from rusd.node.errors import RetiredError
 from rusd.node.identity import MemberIdentity
 from rusd.node.recovery import recover
 from rusd.peers.keys import PRIVATE_KEY_BYTES, KeyRing
@@ -108,7 +111,11 @@ async def plan_start(
     )
     checks = [partial(extension.check_bootstrap, environment) for extension in extensions]
     procedure = StartupProcedure(local, config, environment, hooks, log, ring, checks)
-    identity = await procedure.run()
+    try:
+        identity = await procedure.run()
+    except RetiredError:
+        retire_machine(Path(config.pki_dir))
+        raise
     return StartPlan(procedure.local, identity, ring, environment)
 
 
@@ -144,6 +151,8 @@ def apply_plan(
         # Safety: the marks stay until the recovery has succeeded, because it may still fail.
         _update_marks(config, plan, log)
         record_restart(data_dir, local.resolution)
+    if local.machine is not None:
+        record_start(config, local.machine, opened_storage[0].applier, log)
     return opened_storage
 
 

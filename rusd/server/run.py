@@ -3,6 +3,7 @@
 import asyncio
 import faulthandler
 import gc
+import os
 import traceback
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import ExitStack, closing, suppress
@@ -18,18 +19,20 @@ from rusd.api.errors import status_of
 from rusd.auth.errors import TokenOptionsError
 from rusd.auth.token_provider import parse_auth_token_flag
 from rusd.config import Config, ConfigError
+from rusd.config.machine import LOCK_FILE
 from rusd.maintenance.corruption_check import HashMismatchWithPeersError
 from rusd.membership.decision import Wait
 from rusd.membership.local import RestartRequest, restart_request_for
 from rusd.membership.startup import StartupHooks
 from rusd.node.environment import REAL_ENVIRONMENT, Environment, configure_grpc
 from rusd.node.error_reporter import advice_fields, is_corruption
-from rusd.node.errors import BootstrapError, CorruptDataDirError, DivergedError
+from rusd.node.errors import BootstrapError, CorruptDataDirError, DivergedError, RetiredError
 from rusd.runtime.cycle_collector import COLLECTION_INTERVAL_S, CycleCollector
 from rusd.runtime.fd_limit import raise_limit
 from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import log_loop_exceptions, log_warnings
 from rusd.runtime.memory_plan import limit_memory, plan_memory
+from rusd.runtime.process_lock import hold_process_lock
 from rusd.runtime.sd_notify import READY, STOPPING, sd_notify
 from rusd.runtime.signals import ignore_sighup, stop_on_signals
 from rusd.runtime.syscalls import private_files
@@ -96,6 +99,11 @@ def run(
                     gc.unfreeze()
                     gc.collect()
             return outcome
+    except RetiredError as error:
+        log.error("the member does not start", error=error)
+        # systemd restarts a service that fails, or that exits before it has reported readiness.
+        _notify_systemd(READY, log)
+        return 0 if os.environ.get("NOTIFY_SOCKET") else 1
     except (
         CorruptWalError,
         CorruptDataDirError,
@@ -119,6 +127,10 @@ def _claim_directories(config: Config, log: Logger) -> None:
         log.info("adopted the snapshot that was restored while the previous process was running")
     for directory in filter(None, (config.data_dir, config.wal_dir)):
         claim_path(Path(directory))
+    # Without this lock, `rusd move` and `rusd reset` ask the operator to stop the member.
+    if config.pki_dir:
+        with suppress(OSError):
+            hold_process_lock(Path(config.pki_dir, LOCK_FILE))
 
 
 def _adopt_etcd_data(config: Config, log: Logger) -> None:
@@ -220,13 +232,14 @@ async def _serve(
     # Check the tracing, TLS and token flags before `Member.open`, so that an invalid flag is
     # rejected before a new member's database and WAL are created.
     tracing = create_tracer(config, log)
-    tls = setup_tls(config, log)
     token_factory = parse_auth_token_flag(config.auth_token, config.auth_token_ttl)
     for notice in token_factory.warnings:
         log.warn(notice)
     shutdown_callbacks = ShutdownCallbacks(fail, lambda: stop(0), stop)
     with ExitStack() as opened:
         extensions = [opened.enter_context(closing(each(config, log))) for each in extension_types]
+        # The certificates are loaded after the extensions, one of which repairs them.
+        tls = setup_tls(config, log)
         startup_listeners = opened.enter_context(closing(StartupListeners(config, tls, log)))
         # Warming the page cache is optional. If the database cannot be located, `Member.open` runs
         # into the same problem and deals with it.

@@ -138,6 +138,21 @@ def has_member_data(data_dir: Path) -> bool:
     return exists(data_dir / "member") or exists(data_dir / PENDING_RESTORE_DIR)
 
 
+def own_entries(data_dir: Path) -> list[Path]:
+    """Returns the entries of the layout above that a data directory has, without quarantined data.
+    An operator may keep other files there. Raises OSError.
+    """
+    patterns = (
+        "restore.part",
+        PENDING_RESTORE_DIR,
+        "standby",
+        "fixtures",
+        "CONFLICT.*",
+        "DOCTOR.*",
+    )
+    return [path for each in (*patterns, "member") for path in list_directory(data_dir, each)]
+
+
 def current_database(member_dir: Path) -> Path:
     """Returns the directory of the active RocksDB database in `member_dir`, which is
     `<data-dir>/member`.

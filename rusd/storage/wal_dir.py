@@ -15,7 +15,7 @@ from typing import Final
 
 from rusd.runtime.files import list_directory, sync_directory
 from rusd.storage.datadir import MemberFile, replace_file, wal_directory
-from rusd.storage.wal_format import WAL_ID_BYTES
+from rusd.storage.wal_format import AUXILIARY_FILES, WAL_ID_BYTES, is_segment_name
 from rusd.storage.wal_inspection import change_wal_id, is_unused, read_wal_ids
 
 _ID_SUFFIX: Final = ".wal-id"
@@ -40,6 +40,12 @@ def last_wal_directory(data_dir: Path, wal: str) -> Path:
         if wal and is_quarantine and directory.name != data_dir.name
         else directory
     )
+
+
+def own_wal_entries(wal_dir: Path) -> list[Path]:
+    """Returns the member's files in a --wal-dir, which may have others too. Raises OSError."""
+    names = (*AUXILIARY_FILES, MemberFile.IDENTITY.file_name)
+    return [x for x in list_directory(wal_dir) if x.name in names or is_segment_name(x.name)]
 
 
 def reject_unmoved_wal(data_dir: Path, wal: str) -> None:

@@ -149,6 +149,11 @@ def list_segments(directory: Path) -> list[Segment]:
     return segments
 
 
+def is_segment_name(name: str) -> bool:
+    """Returns whether a file has the name of a WAL segment."""
+    return _SEGMENT_NAME.fullmatch(name) is not None
+
+
 def parse_segment(path: Path) -> Segment:
     """Returns the segment that a file name describes, as yet without entries. Raises OSError."""
     name = _SEGMENT_NAME.fullmatch(path.name)

@@ -176,7 +176,7 @@ def _may_have_peers(config: Config) -> bool:
     """
     return (
         len(config.initial_cluster) != 1
-        or bool(config.join)
+        or bool(config.join or config.pki_dir)
         or any(url.is_secure or not is_loopback_host(url.host) for url in config.listen_peer_urls)
     )
 

@@ -10,6 +10,7 @@ from rusd.cli.ctl.errors import CommandError, bad_arguments_error
 from rusd.cli.ctl.flags import LIST, CtlFlag, CtlFlagType, flag, switch
 from rusd.cli.ctl.global_flags import GlobalFlags
 from rusd.cli.ctl.session import CommandSession
+from rusd.client.contexts import load_context, machine_directory
 from rusd.runtime.redaction import check_no_credentials
 
 
@@ -38,7 +39,11 @@ def healthcheck(
         check_no_credentials(",".join(endpoint))
     except ValueError as error:
         raise bad_arguments_error(str(error)) from None
-    for each in session.settings.endpoints if session.settings.context else endpoint:
+    if name := session.settings.context:
+        # The context of a machine begins with that machine's own member.
+        count = 1 if machine_directory(load_context(name)) else None
+        endpoint = session.settings.endpoints[:count]
+    for each in endpoint:
         _check(each, session.settings._replace(command_timeout=timeout), allow_learner)
 
 

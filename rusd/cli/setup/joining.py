@@ -1,52 +1,239 @@
-"""The calls with which `rusd join` redeems a token, in the steps of `rusd.pki.token`."""
+"""`rusd join`, which redeems a token in the steps of `rusd.pki.token`."""
 
 import secrets
-import socket
 import tempfile
 import time
-from collections.abc import Mapping
-from contextlib import closing
-from http.client import HTTPException
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from cryptography import x509
 
 from rusd.cli.ctl.errors import CommandError
-from rusd.cli.setup.machine import Machine
+from rusd.cli.setup import founding
+from rusd.cli.setup.host import Connection
+from rusd.cli.setup.machine import Machine, Place, Request
 from rusd.cli.setup.methods import CALL_TIMEOUT_S, JOIN
 from rusd.client.errors import StatusError
-from rusd.client.methods import MEMBER_REMOVE
 from rusd.client.options import Options
+from rusd.config.machine import MACHINE_FILE
 from rusd.pb import pki_pb2 as pb
-from rusd.pb.rpc_pb2 import Member, MemberRemoveRequest
+from rusd.pb.machine_pb2 import MachineRecord
+from rusd.pb.rpc_pb2 import Member
 from rusd.pki import state as pki
-from rusd.pki.authority import Credential, write_file
-from rusd.pki.token import Token, fetch_anchor, key_digest, verify_server
-from rusd.runtime.files import exists
-from rusd.tls.trust import http_connection
+from rusd.pki.authority import Credential
+from rusd.pki.state import PkiError
+from rusd.pki.token import Token, key_digest
 
-if TYPE_CHECKING:
-    from rusd.client.connection import SingleConnection
-
-_ATTEMPT_FILE: Final = "join-attempt"
 _ATTEMPT_BYTES: Final = 16
+_JOIN_TIMEOUT_S: Final = 4 * CALL_TIMEOUT_S
+"""The member may have to wait for a removal, and then for an addition."""
 _NEW_TOKEN: Final = "Run `rusd invite` for a new one"
 
 
-def is_own_token(token: Token, state: pb.State) -> bool:
-    """Returns whether a token is from the cluster that has these CAs."""
+class _RefusedError(CommandError):
+    """The cluster has refused a call, and has changed nothing."""
+
+
+def join_machine(
+    machine: Machine, token: Token, request: Request, replaces: str = "", *, is_sure: bool = False
+) -> None:
+    """Makes the machine a member of the token's cluster, and starts that member.
+
+    `replaces` names a lost member, and `is_sure` confirms its removal.
+    """
+    with machine.locked():
+        record = machine.record()
+        founding.refuse_if_retired(machine, record)
+        if machine.is_set_up or record.state == MachineRecord.MEMBER:
+            _return(machine, record, token, request)
+        else:
+            _join_first_time(machine, record, token, request, replaces, is_sure=is_sure)
+    founding.start_member(machine)
+
+
+def _join_first_time(
+    machine: Machine,
+    record: MachineRecord,
+    token: Token,
+    request: Request,
+    replaces: str,
+    *,
+    is_sure: bool,
+) -> None:
+    stored = machine.stored_state()
+    if stored is not None and not _knows_ca(stored, token):
+        raise _other_cluster_error(machine)
+    anchor, local_address = _find_cluster(machine, token)
+    place = request.place(Place(local_address, *founding.DEFAULT_PORTS))
+    settings = {**machine.settings(place), **request.flags}
+    config = machine.check_new(settings)
+    call = _join_request(machine, record, settings)
+    call.replaces = replaces
+    call.is_read_replica = config.read_replica
+    if not is_sure:
+        call.may_remove = 0
+    with _connect(machine, token, anchor) as connection:
+        is_first = not record.attempt
+        record.attempt = call.attempt
+        machine.write_record(record)
+        try:
+            joined = _redeem(connection, token, call)
+            while not joined.HasField("state"):
+                _confirm_removal(machine, joined)
+                call.may_remove = joined.lost.ID
+                joined = _redeem(connection, token, call)
+        except _RefusedError:
+            if is_first and record.state == MachineRecord.NEW:
+                (machine.pki.path / MACHINE_FILE).unlink()
+            raise
+    settings = {"name": joined.name, **settings}
+    record.state = MachineRecord.JOINING
+    state = _store(machine, record, stored, token, joined, settings, request.hosts)
+    if not joined.is_admitted:
+        _add_through_previous_version(machine, token, call, joined.lost)
+    url = settings["advertise-client-urls"]
+    machine.host.echo(f"Joining the cluster at {token.url}: {joined.name} at {url}")
+    founding.report_files(machine, settings)
+    if joined.lost.name:
+        machine.host.echo(
+            f"It replaces {joined.lost.name}, whose machine had the CAs' keys. Unless you erase "
+            "its disk, run `rusd cert rotate-ca`."
+        )
+    machine.write_context(state, [url])
+    machine.write_config(settings)
+
+
+def _return(machine: Machine, record: MachineRecord, token: Token, request: Request) -> None:
+    """Asks the cluster whether a machine that has joined before is its member. If so, it replaces
+    the machine's lost or outdated files.
+    """
+    stored = None
+    with suppress(PkiError):
+        stored = machine.stored_state()
+    if machine.is_set_up:
+        founding.check_repetition(machine, request)
+        if stored is not None and _is_spent(stored, token):
+            founding.restore_context(machine)
+            machine.host.echo(f"This machine is already set up, in {machine.config_file}.")
+            return
+    anchor, local_address = _find_cluster(machine, token)
+    if machine.is_set_up:
+        settings = machine.stored_settings()
+    else:
+        place = request.place(Place(local_address, *founding.DEFAULT_PORTS))
+        settings = {**machine.settings(place), **request.flags}
+    call = _join_request(machine, record, settings)
+    call.is_returning = True
+    call.cluster_id = record.cluster_id or _cluster_of_data(machine, settings)
+    with _connect(machine, token, anchor) as connection:
+        joined = _redeem(connection, token, call)
+    is_listed = call.peer_url in joined.lost.peerURLs
+    is_foreign = stored is not None and (
+        not pki.is_same_cluster(stored, joined.state)
+        if joined.HasField("state")
+        else not _knows_ca(stored, token) and call.cluster_id != joined.header.cluster_id
+    )
+    if is_foreign:
+        raise _other_cluster_error(machine)
+    if not is_listed or call.cluster_id not in (0, joined.header.cluster_id):
+        raise CommandError(
+            "this machine has been a member, but the token's cluster does not have that member: it "
+            "was removed, or the cluster was restored without it. Nothing was changed. Run "
+            f"{machine.suggest('reset')}, and repeat this command"
+        )
+    if not joined.HasField("state"):
+        if not machine.supervisor.is_running(settings) or stored is None:
+            raise CommandError(
+                f"the member {joined.lost.name} at {call.peer_url} is running, so this machine "
+                "cannot take its place: stop that member first or, on a copy of its machine, run "
+                f"{machine.suggest('reset')}"
+            )
+        founding.restore_context(machine)
+        machine.host.echo(f"This machine has already joined, with {machine.config_file}.")
+        return
+    machine.supervisor.stop(settings)
+    settings = {"name": joined.name, **settings}
+    record.own.ID = joined.lost.ID
+    state = _store(machine, record, stored, token, joined, settings, request.hosts)
+    machine.host.echo(f"This machine is the member {joined.name}. Its keys are up to date again.")
+    machine.write_context(state, settings["advertise-client-urls"].split(",")[:1])
+    if not machine.is_set_up:
+        machine.write_config(settings)
+
+
+def _cluster_of_data(machine: Machine, settings: Mapping[str, str]) -> int:
+    # Imported here because it loads RocksDB, which a new machine does not need yet.
+    from rusd.membership.local import summarize_stored_data
+
+    return summarize_stored_data(machine.check_settings(settings)).cluster_id
+
+
+def _store(
+    machine: Machine,
+    record: MachineRecord,
+    stored: pb.State | None,
+    token: Token,
+    joined: pb.JoinResponse,
+    settings: Mapping[str, str],
+    hosts: Sequence[str],
+) -> pb.State:
+    """Writes the files of `--pki-dir`. Returns the CAs' state."""
+    used = pb.Record(serial=pki.serial_of(token.certificate), is_revoked=True)
+    state = pki.merge(stored or pb.State(), pki.with_records(joined.state, used))
+    record.cluster_id = joined.header.cluster_id
+    record.own.clientURLs[:] = settings["advertise-client-urls"].split(",")
+    record.ClearField("others")
+    record.others.extend(joined.members)
+    # The list of members is stored first, so that `init` never takes these CAs for its own.
+    machine.write_record(record)
+    machine.write_certificates(state, settings["name"], (Place.of(settings).address, *hosts))
+    return state
+
+
+def _confirm_removal(machine: Machine, plan: pb.JoinResponse) -> None:
+    """Fails unless the operator wants to remove the member that the machine would replace.
+
+    Without a terminal, the command line is that confirmation, unless other members are down too.
+    """
+    lost = f"{plan.lost.name} at {plan.lost.peerURLs[0]}"
+    others = " and ".join(plan.unreachable)
+    caution = f" {others} cannot be reached either." if others else ""
+    answer = machine.host.confirm(f"{lost} cannot be reached.{caution} Remove it for good?")
+    if answer is False:
+        raise _RefusedError("nothing was changed")
+    if answer is None and others:
+        raise _RefusedError(
+            f"{lost} cannot be reached, but neither can {others}, so it may not be the lost one. "
+            "Nothing was changed. To remove it for good, add --yes"
+        )
+
+
+def _other_cluster_error(machine: Machine) -> CommandError:
+    return CommandError(
+        "this machine belongs to another cluster than the token, and nothing was changed. Choose "
+        f"another directory with --dir, or run {machine.suggest('reset')}"
+    )
+
+
+def _knows_ca(state: pb.State, token: Token) -> bool:
+    """Returns whether a token is from one of these CAs."""
     own = (pki.decode(each.certificate) for each in pki.authorities(state, "client"))
     return token.ca_digest in map(key_digest, own)
 
 
-def find_cluster(token: Token) -> tuple[x509.Certificate, str]:
-    """Returns the result of `fetch_anchor`, once the server has proven to be the cluster.
+def _is_spent(state: pb.State, token: Token) -> bool:
+    """Returns whether the machine knows a token as used, as when a script repeats its command."""
+    serial = pki.serial_of(token.certificate)
+    is_ca_retired = pki.common_name(token.certificate.issuer) not in pki.issuer_names(state)
+    is_used = any(each.serial == serial and each.is_revoked for each in state.records)
+    return _knows_ca(state, token) and (is_used or is_ca_retired)
 
-    Raises CommandError and PkiError.
-    """
+
+def _find_cluster(machine: Machine, token: Token) -> tuple[x509.Certificate, str]:
     certificate = token.certificate
-    now = time.time()
+    now = machine.host.time()
     if now >= pki.expiry(certificate):
         expired_at = f"{certificate.not_valid_after_utc:%Y-%m-%d %H:%M:%S} UTC"
         clock = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(now))
@@ -54,38 +241,32 @@ def find_cluster(token: Token) -> tuple[x509.Certificate, str]:
             f"the token has expired, at {expired_at}; this machine's clock shows {clock}. "
             f"{_NEW_TOKEN}"
         )
-    anchor, local_address = fetch_anchor(token)
-    verify_server(token, anchor)
-    return anchor, local_address
+    return machine.host.find_cluster(token)
 
 
-def redeem(
-    machine: Machine,
-    token: Token,
-    anchor: x509.Certificate,
-    settings: Mapping[str, str],
-    replaces: str,
-) -> pb.JoinResponse:
-    """Exchanges the token for the cluster's CAs. Raises CommandError and OSError."""
-    path = machine.pki.path / _ATTEMPT_FILE
-    is_first = not exists(path)
-    request = pb.JoinRequest(
-        attempt=secrets.token_bytes(_ATTEMPT_BYTES) if is_first else path.read_bytes(),
-        peer_url=settings["initial-advertise-peer-urls"],
+def _join_request(
+    machine: Machine, record: MachineRecord, settings: Mapping[str, str]
+) -> pb.JoinRequest:
+    return pb.JoinRequest(
+        attempt=record.attempt or secrets.token_bytes(_ATTEMPT_BYTES),
+        peer_url=Place.of(settings).flags()["initial-advertise-peer-urls"],
         name=settings.get("name", ""),
-        host_name=socket.gethostname(),
-        replaces=replaces,
-        is_read_replica=settings.get("read-replica", "false") != "false",
+        host_name=machine.host.name(),
     )
+
+
+@contextmanager
+def _connect(machine: Machine, token: Token, anchor: x509.Certificate) -> Iterator[Connection]:
+    """Connects to the inviting member with the token's certificate."""
     with tempfile.TemporaryDirectory() as scratch:
         ca_file = Path(scratch, "ca.crt")
         ca_file.write_text(pki.encode(anchor))
         cert, key = Credential(token.certificate, token.key).write(Path(scratch), "invitation")
         files = str(ca_file), str(cert), str(key)
         try:
-            connection = _connect(token, *files)
+            connection = machine.host.connect(_options(token, *files))
         except ConnectionError as error:
-            if _serves_http(token, *files):
+            if machine.host.accepts_certificate(token.url, *files):
                 raise CommandError(
                     f"{token.url}, the member that issued the token, is not ready. Repeat this "
                     "command once `rusd status` there shows a healthy member"
@@ -95,53 +276,48 @@ def redeem(
                 f"{_NEW_TOKEN}. (The connection failed with: {error})"
             ) from None
     with closing(connection):
-        write_file(path, request.attempt, 0o600)
-        try:
-            body = connection.call(JOIN.path, request.SerializeToString(), CALL_TIMEOUT_S)
-        except StatusError as error:
-            if error.code != "FAILED_PRECONDITION" or not error.details.startswith("rusd: "):
-                raise CommandError(f"{token.url}: {error.details}. Repeat this command") from None
-            if is_first:
-                forget_attempt(machine)
-            raise CommandError(error.details.removeprefix("rusd: ")) from None
+        yield connection
+
+
+def _options(token: Token, cacert: str, cert: str, key: str) -> Options:
+    endpoints = (token.url.text,)
+    return Options(endpoints, cacert=cacert, cert=cert, key=key, dial_timeout=CALL_TIMEOUT_S)
+
+
+def _redeem(connection: Connection, token: Token, request: pb.JoinRequest) -> pb.JoinResponse:
+    try:
+        body = connection.call(JOIN.path, request.SerializeToString(), _JOIN_TIMEOUT_S)
+    except StatusError as error:
+        reason = error.details.removeprefix("rusd: ")
+        if error.code == "FAILED_PRECONDITION" and reason != error.details:
+            raise _RefusedError(reason) from None
+        raise CommandError(f"{token.url}: {reason}. Then repeat this command") from None
     return pb.JoinResponse.FromString(body)
 
 
-def _serves_http(token: Token, cacert: str, cert: str, key: str) -> bool:
-    """Returns whether the member accepts a certificate. While it starts, it serves only HTTP."""
-    try:
-        with closing(http_connection(token.url, CALL_TIMEOUT_S, cacert, cert, key)) as connection:
-            connection.request("GET", "/livez")
-            connection.getresponse().close()
-    except (OSError, HTTPException):
-        return False
-    return True
+def _add_through_previous_version(
+    machine: Machine, token: Token, request: pb.JoinRequest, lost: Member
+) -> None:
+    """Changes the members as root, because an inviting member of 0.4.0 only hands over the CAs."""
+    # Imported here because they load much of the server.
+    from rusd.client.methods import MEMBER_ADD, MEMBER_REMOVE
+    from rusd.membership.reconfiguration import ADD_READ_REPLICA_METHOD, JOIN_METADATA_KEY
+    from rusd.pb.rpc_pb2 import MemberAddRequest, MemberRemoveRequest
 
-
-def forget_attempt(machine: Machine) -> None:
-    """Deletes what lets this machine repeat its call. Raises OSError."""
-    (machine.pki.path / _ATTEMPT_FILE).unlink(missing_ok=True)
-
-
-def remove_member(machine: Machine, token: Token, lost: Member) -> None:
-    """Removes the member that this machine replaces, as root. Raises CommandError and OSError."""
-    request = MemberRemoveRequest(ID=lost.ID).SerializeToString()
-    with closing(_connect(token, *machine.pki.root_credentials())) as connection:
-        try:
-            connection.call(MEMBER_REMOVE.path, request, CALL_TIMEOUT_S)
-        except StatusError as error:
-            if error.code != "NOT_FOUND":
+    if request.peer_url in lost.peerURLs:
+        return
+    # The request of the other method has the same first field, and ignores the second.
+    addition = MemberAddRequest(peerURLs=[request.peer_url], isLearner=True).SerializeToString()
+    calls = [(ADD_READ_REPLICA_METHOD if request.is_read_replica else MEMBER_ADD.path, addition)]
+    if lost.ID:
+        calls.insert(0, (MEMBER_REMOVE.path, MemberRemoveRequest(ID=lost.ID).SerializeToString()))
+    metadata = ((JOIN_METADATA_KEY.decode(), "true"),)
+    options = _options(token, *machine.pki.root_credentials())
+    with closing(machine.host.connect(options)) as connection:
+        for path, message in calls:
+            try:
+                connection.call(path, message, CALL_TIMEOUT_S, metadata)
+            except StatusError as error:
                 raise CommandError(
-                    f"cannot remove {lost.name}: {error.details}. The other members need a quorum. "
-                    "Once they have one, repeat this command"
+                    f"cannot change the members: {error.details}. Repeat this command"
                 ) from None
-
-
-def _connect(token: Token, cacert: str, cert: str, key: str) -> "SingleConnection":
-    # Imported here because it loads grpcio, which `rusd --help` does not need.
-    from rusd.client.connection import SingleConnection
-
-    endpoints = (token.url.text,)
-    return SingleConnection(
-        Options(endpoints, cacert=cacert, cert=cert, key=key, dial_timeout=CALL_TIMEOUT_S)
-    )

@@ -1,47 +1,48 @@
-"""The files that `rusd init` and `rusd join` write on a machine, and the start of its member.
+"""The files that `rusd init` and `rusd join` write on a machine.
 
 The configuration file is written last. Before it exists, no member has run, and the command starts
-over. Once it exists, the command changes no file of the member, and only starts it.
+over. Once it exists, the machine is set up.
 """
 
-import errno
 import fcntl
 import ipaddress
 import os
-import socket
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, NoReturn, Self
+from typing import Final, Self
 
-import click
 import yaml
 
 from rusd.cli.ctl.errors import CommandError
 from rusd.cli.setup import systemd
+from rusd.cli.setup.host import Host
+from rusd.cli.setup.supervisor import Supervisor, SystemdSupervisor
 from rusd.client import contexts
-from rusd.config import Config, ConfigError, load
+from rusd.config import Config, load
 from rusd.config.extensions import select_extensions
 from rusd.config.file import read_entries
 from rusd.config.flags import FLAGS
 from rusd.config.loader import parse_command_line
+from rusd.config.machine import MACHINE_FILE, read_machine, write_machine
+from rusd.config.url import parse_url
 from rusd.extensions import EXTENSIONS
 from rusd.pb import pki_pb2 as pb
+from rusd.pb.machine_pb2 import MachineRecord
 from rusd.pki import state as pki
-from rusd.pki.authority import write_file
 from rusd.pki.directory import STATE_FILE, PkiDirectory
-from rusd.runtime.files import exists, list_directory
+from rusd.runtime.files import atomic_output_file, exists, list_directory
 from rusd.runtime.prog_name import program_name
 from rusd.runtime.shell import format_command
-from rusd.storage.datadir import DirectoryInUseError, lock_directory, make_directory
+from rusd.storage.datadir import make_directory
 from rusd.tls.config import validate_tls_flags
 from rusd.wire.address import join_host_port
 
 _CONFIG_HEADER: Final = """\
 # The configuration of a rusd member. The keys are the flags of `rusd --help-all`.
-# Restart the member after a change.
+# Restart the member after a change. `rusd config` changes the settings that all members share.
 """
 _RESERVED_FLAGS: Final = (
     *("config-file", "join", "initial-cluster", "initial-cluster-state", "initial-cluster-token"),
@@ -53,24 +54,96 @@ _RESERVED_FLAGS: Final = (
 
 
 @dataclass(frozen=True, slots=True)
+class Place:
+    """Where a member is reached."""
+
+    address: str
+    client_port: int
+    peer_port: int
+
+    @classmethod
+    def of(cls, settings: Mapping[str, str]) -> Self:
+        """Returns the place of a member with these flags. Raises CommandError."""
+        try:
+            client, peer = (
+                parse_url(settings.get(name, "").split(",")[0])
+                for name in ("advertise-client-urls", "initial-advertise-peer-urls")
+            )
+        except ValueError as error:
+            raise CommandError(
+                f"the configuration has an invalid advertised URL: {error}"
+            ) from None
+        return cls(peer.host, client.port, peer.port)
+
+    def flags(self) -> dict[str, str]:
+        """Returns the flags with which a member listens here, and says so."""
+        try:
+            ip = ipaddress.ip_address(self.address)
+            listen = [self.address] if ip.is_loopback else [self.address, "127.0.0.1"]
+        except ValueError:
+            # A member cannot listen on a name, whose address may also change. RFC 6761 reserves
+            # "localhost" and the names below it for this machine.
+            is_local = self.address.rpartition(".")[2] == "localhost"
+            listen = ["localhost" if is_local else "0.0.0.0"]
+        return {
+            "advertise-client-urls": _https_url(self.address, self.client_port),
+            "listen-client-urls": ",".join(_https_url(each, self.client_port) for each in listen),
+            "initial-advertise-peer-urls": _https_url(self.address, self.peer_port),
+            "listen-peer-urls": _https_url(listen[0], self.peer_port),
+        }
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """What the command line of `init`, `join` or `move` asks for. None keeps or chooses a value."""
+
+    address: str | None = None
+    client_port: int | None = None
+    peer_port: int | None = None
+    hosts: Sequence[str] = ()
+    flags: Mapping[str, str] = field(default_factory=dict)
+    """The result of `Machine.parse_flags`, with the member's name."""
+
+    def place(self, default: Place) -> Place:
+        """Returns the requested place, with what is missing from `default`."""
+        return Place(
+            self.address or default.address,
+            self.client_port or default.client_port,
+            self.peer_port or default.peer_port,
+        )
+
+
+@dataclass(frozen=True, slots=True)
 class Machine:
-    """Where a member's files are. The methods raise CommandError, ConfigError and OSError."""
+    """Where a member's files are. The methods raise CommandError, ConfigError, ContextError,
+    PkiError, TlsError and OSError.
+    """
 
     config_file: Path
     pki: PkiDirectory
     data_dir: Path
-    uses_systemd: bool
+    """The data directory, unless the configuration names another."""
+    supervisor: Supervisor
+    host: Host = field(default_factory=Host)
+    dir_flag: str = ""
+    """The --dir by which a command finds this machine; empty if it needs none."""
 
     @classmethod
     def locate(cls, directory: Path | None) -> Self:
         """Returns the system's paths for root under systemd, unless `directory` is given."""
         if directory is None and systemd.is_available():
-            pki_dir = PkiDirectory(systemd.PKI_DIR)
-            return cls(systemd.CONFIG_FILE, pki_dir, systemd.DATA_DIR, uses_systemd=True)
+            supervisor = SystemdSupervisor(systemd.CONFIG_FILE, systemd.PKI_DIR)
+            return cls(
+                systemd.CONFIG_FILE, PkiDirectory(systemd.PKI_DIR), systemd.DATA_DIR, supervisor
+            )
         home = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
         path = Path(directory or Path(home, "rusd")).absolute()
         return cls(
-            path / "rusd.yaml", PkiDirectory(path / "pki"), path / "data", uses_systemd=False
+            path / "rusd.yaml",
+            PkiDirectory(path / "pki"),
+            path / "data",
+            Supervisor(path / "rusd.yaml", path / "pki"),
+            dir_flag=str(path) if directory else "",
         )
 
     @property
@@ -78,16 +151,56 @@ class Machine:
         """Whether an earlier command has written all files."""
         return exists(self.config_file)
 
+    def suggest(self, command: str, **flags: str | bool) -> str:
+        """Returns a command for this machine, in backticks."""
+        all_flags = {name.replace("_", "-"): value for name, value in flags.items()}
+        all_flags["dir"] = self.dir_flag or False
+        return f"`{format_command(f'{program_name()} {command}', flags=all_flags)}`"
+
+    def record(self) -> MachineRecord:
+        """Returns the machine's state, and what it knows of its cluster."""
+        return read_machine(self.pki.path, is_set_up=self.is_set_up)
+
+    def write_record(self, record: MachineRecord) -> None:
+        """Stores the machine's state. The member must not run."""
+        self.host.before_change(self.pki.path / MACHINE_FILE)
+        write_machine(self.pki.path, record)
+
     def stored_state(self) -> pb.State | None:
-        """Returns the CAs that an earlier command has stored, if any. Raises PkiError."""
+        """Returns the CAs that an earlier command has stored, if any."""
         return self.pki.load() if exists(self.pki.path / STATE_FILE) else None
 
+    def write_certificates(self, state: pb.State, name: str, hosts: Sequence[str]) -> None:
+        """Stores the CAs, and issues the certificates of the member `name`."""
+        self.host.before_change(self.pki.path / STATE_FILE)
+        self.pki.save(state)
+        self.host.before_change(self.pki.path)
+        self.pki.refresh(state, name, hosts)
+
+    def stored_settings(self) -> dict[str, str]:
+        """Returns the flags in the configuration file. Fails unless `init` or `join` wrote it."""
+        if not self.is_set_up:
+            raise CommandError(
+                f"this machine is not set up: there is no {self.config_file}. Give the --dir that "
+                "`rusd init` or `rusd join` had, or run this command as the same user"
+            )
+        stored, _ = read_entries(str(self.config_file))
+        if os.path.realpath(stored.get("pki-dir", "")) != os.path.realpath(self.pki.path):
+            raise CommandError(
+                f"{self.config_file} is not from `rusd init` or `rusd join`, because its pki-dir "
+                f"is not {self.pki.path}. Nothing was changed: choose another directory with --dir"
+            )
+        return {"data-dir": str(self.data_dir), **stored}
+
+    def load_config(self) -> Config:
+        """Returns the stored configuration, parsed."""
+        return load([f"--config-file={self.config_file}"], {})
+
     def foreign_files_error(self, path: Path) -> CommandError:
-        """Returns the error for files of another cluster."""
-        paths = f"{self.config_file}, {self.pki.path} and {self.data_dir}"
+        """Returns the error for files that neither `init` nor `join` has written."""
         return CommandError(
             f"{path} belongs to another cluster, and nothing was changed. Choose another directory "
-            f"with --dir or, if that member is no longer needed, stop it and move away {paths}"
+            "with --dir or, if that member is no longer needed, stop it and move that away"
         )
 
     def parse_flags(self, args: Sequence[str]) -> dict[str, str]:
@@ -103,68 +216,44 @@ class Machine:
                 flags[name] = os.path.abspath(value)
         return flags
 
-    def settings(self, address: str, ports: tuple[int, int]) -> dict[str, str]:
-        """Returns the flags of a member at `address`, with its client port and its peer port."""
-        client_port, peer_port = ports
-        try:
-            ip = ipaddress.ip_address(address)
-            listen = [address] if ip.is_loopback else [address, "127.0.0.1"]
-        except ValueError:
-            # A member cannot listen on a name, whose address may also change.
-            listen = ["0.0.0.0"]
+    def settings(self, place: Place) -> dict[str, str]:
+        """Returns the flags of a new member."""
         return {
             "data-dir": str(self.data_dir),
-            "advertise-client-urls": _https_url(address, client_port),
-            "listen-client-urls": ",".join(_https_url(each, client_port) for each in listen),
-            "initial-advertise-peer-urls": _https_url(address, peer_port),
-            "listen-peer-urls": _https_url(listen[0], peer_port),
+            **place.flags(),
             **self.pki.server_flags(),
             # Only members have certificates of the peer CA, and they could issue one for any
             # address. The check would only reject machines with several addresses.
             "peer-skip-client-san-verification": "true",
-            "auto-compaction-retention": "1h",
-            **({} if self.uses_systemd else {"log-format": "console"}),
+            **({"log-format": "console"} if self.supervisor.is_foreground else {}),
         }
 
-    def check_new(self, settings: Mapping[str, str]) -> None:
-        """Fails unless a new member can start with `settings`. Changes nothing."""
-        # The list of members in --pki-dir does not exist yet, so --join stands in for it.
-        flags = {**settings, "pki-dir": "", "join": settings["advertise-client-urls"]}
-        config = load([f"--{name}={value}" for name, value in flags.items()], {})
-        config = select_extensions(config._replace(pki_dir=str(self.pki.path)), EXTENSIONS)
+    def check_settings(self, settings: Mapping[str, str]) -> Config:
+        """Fails unless `settings` are valid for this machine. Returns them, parsed."""
+        config = load([f"--{name}={value}" for name, value in settings.items()], {})
+        config = select_extensions(config, EXTENSIONS)
         validate_tls_flags(config)
+        if foreign := self.supervisor.check(settings):
+            raise self.foreign_files_error(foreign)
+        return config
+
+    def check_new(self, settings: Mapping[str, str]) -> Config:
+        """Like `check_settings`, for a new member, which needs empty directories and its ports."""
+        config = self.check_settings(settings)
         for directory in map(Path, filter(None, (config.data_dir, config.wal_dir))):
             if any(each.name != "lost+found" for each in list_directory(directory)):
                 raise self.foreign_files_error(directory)
         # Safety: these would be the keys of an operator's own PKI.
-        if self.stored_state() is None and list_directory(self.pki.path, "*.key"):
+        if not exists(self.pki.path / STATE_FILE) and list_directory(self.pki.path, "*.key"):
             raise self.foreign_files_error(self.pki.path)
-        if self.uses_systemd and (foreign := systemd.check(settings)):
-            raise self.foreign_files_error(foreign)
-        _check_ports(config)
-
-    def check_same(self, flags: Mapping[str, str]) -> dict[str, str]:
-        """Returns the stored flags. Fails if they differ from the `flags` of a repeated command."""
-        stored, _ = read_entries(str(self.config_file))
-        if stored.get("pki-dir") != str(self.pki.path):
-            raise self.foreign_files_error(self.config_file)
-        if changed := [name for name, value in flags.items() if stored.get(name) != value]:
-            raise self.already_set_up_error(changed[0])
-        return stored
-
-    def already_set_up_error(self, setting: str) -> CommandError:
-        """Returns the error for a repeated command that differs in a setting."""
-        return CommandError(
-            f"this machine is already set up, with another {setting}, and nothing was changed. To "
-            f"change a setting, edit {self.config_file} and restart the member. For a further "
-            "member on this machine, choose another directory with --dir"
-        )
+        self.host.check_ports(config.listen_client_urls, config.listen_peer_urls)
+        return config
 
     @contextmanager
     def locked(self) -> Iterator[None]:
         """Creates the PKI's directory, and excludes other commands, which could each create a CA.
 
-        If the block fails and leaves the directory empty, the new directories are removed again.
+        If the block leaves the directory empty, the new directories are removed again.
         """
         path = self.pki.path
         created = [each for each in (path, *path.parents) if not exists(each)]
@@ -172,20 +261,30 @@ class Machine:
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX)
-            if not self.is_set_up and not list_directory(path):
+            if not list_directory(path):
                 path.chmod(0o700)
             yield
         finally:
             for each in created:
-                if not list_directory(each):
+                if exists(each) and not list_directory(each):
                     each.rmdir()
             os.close(descriptor)
 
     def write_config(self, settings: Mapping[str, str]) -> None:
         """Completes the setup."""
         text = yaml.safe_dump(dict(settings), sort_keys=False, width=sys.maxsize)
+        self.write_config_text((_CONFIG_HEADER + text).encode())
+
+    def write_config_text(self, content: bytes) -> None:
+        """Replaces the configuration file. It keeps its owner, so that the member can read it."""
+        self.host.before_change(self.config_file)
         make_directory(self.config_file.parent)
-        write_file(self.config_file, (_CONFIG_HEADER + text).encode(), 0o600)
+        old = self.config_file.stat() if self.is_set_up else None
+        mode = 0o600 if old is None else old.st_mode & 0o777
+        with atomic_output_file(self.config_file, mode=mode) as file:
+            if old is not None and os.geteuid() == 0:
+                os.fchown(file.fileno(), old.st_uid, old.st_gid)
+            file.write(content)
 
     def write_context(self, state: pb.State, endpoints: Sequence[str]) -> None:
         """Stores a context in which commands run as root, and makes it the current one."""
@@ -198,33 +297,11 @@ class Machine:
             earlier = contexts.load_context(name)
             if earlier.key and exists(Path(earlier.key).parent / STATE_FILE):
                 context = earlier._replace(endpoints=context.endpoints)
+        self.host.before_change(contexts.context_path(name))
         contexts.save_context(context)
         contexts.set_current_context(name)
         instead = f', instead of "{previous}"' if previous not in ("", name) else ""
-        click.echo(f'Commands now use the context "{name}"{instead}, which logs in as root.')
-
-    def start(self) -> bool:
-        """Starts the member. Returns whether it did, or False if the member was already running.
-
-        In the foreground, the member replaces this process, which also takes a token off its
-        command line.
-        """
-        stored, _ = read_entries(str(self.config_file))
-        data_dir = Path(stored.get("data-dir", self.data_dir))
-        if self.uses_systemd:
-            return systemd.install_and_start(stored)
-        try:
-            os.close(lock_directory(data_dir))
-        except DirectoryInUseError:
-            return False
-        return _become_member(self.config_file)
-
-
-def _become_member(config_file: Path) -> NoReturn:
-    again = format_command(program_name(), flags={"config-file": str(config_file)})
-    click.echo(f"Starting the member. Ctrl-C stops it, and `{again}` starts it again.\n")
-    sys.stdout.flush()
-    os.execv(sys.executable, systemd.member_command(config_file))
+        self.host.echo(f'Commands now use the context "{name}"{instead}, which logs in as root.')
 
 
 def context_name(state: pb.State) -> str:
@@ -236,24 +313,3 @@ def context_name(state: pb.State) -> str:
 def _https_url(host: str, port: int) -> str:
     """Returns the URL of a port."""
     return f"https://{join_host_port(host, port)}"
-
-
-def _check_ports(config: Config) -> None:
-    for option, urls in (("client", config.listen_client_urls), ("peer", config.listen_peer_urls)):
-        for url in urls:
-            if url.is_unix:
-                continue
-            family = socket.AF_INET6 if ":" in url.host else socket.AF_INET
-            try:
-                socket.create_server((url.host, url.port), family=family).close()
-            except OSError as error:
-                if error.errno == errno.EADDRNOTAVAIL:
-                    raise ConfigError(
-                        f"{url.host} is not an address of this machine; `ip address` lists them. "
-                        "Behind NAT, also give --listen-client-urls and --listen-peer-urls"
-                    ) from None
-                raise ConfigError(
-                    f"cannot listen on {join_host_port(url.host, url.port)}: "
-                    f"{os.strerror(error.errno or 0)}. Stop the program that has this port, or "
-                    f"choose another with --{option}-port"
-                ) from None

@@ -1,11 +1,10 @@
-"""`rusd init`, `rusd invite` and `rusd join`."""
+"""The command lines of `rusd init`, `invite`, `join`, `leave`, `reset` and `move`."""
 
 import ipaddress
+import json
 import re
-import secrets
-import socket
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
@@ -16,36 +15,48 @@ from rusd.cli.ctl.base import command, reject_arguments
 from rusd.cli.ctl.errors import CommandError
 from rusd.cli.ctl.flags import flag
 from rusd.cli.ctl.session import CommandSession
-from rusd.cli.setup import joining, methods
-from rusd.cli.setup.machine import Machine, context_name
-from rusd.client.contexts import ContextError, context_names
+from rusd.cli.setup import methods
+from rusd.cli.setup.founding import init_machine
+from rusd.cli.setup.joining import join_machine
+from rusd.cli.setup.machine import Machine, Request
+from rusd.client.contexts import ContextError
 from rusd.config import ConfigError
-from rusd.config.join_defaults import JOIN_URLS_FILE, read_join_urls
 from rusd.config.url import parse_url
 from rusd.pb import pki_pb2 as pb
 from rusd.pki import state as pki
-from rusd.pki.next_steps import next_steps
 from rusd.pki.state import PkiError
-from rusd.pki.token import MAX_TOKEN_CHARACTERS, Token, format_token, key_digest, parse_token
-from rusd.runtime.files import exists
+from rusd.pki.token import (
+    MAX_TOKEN_CHARACTERS,
+    PREFIX,
+    Token,
+    format_token,
+    key_digest,
+    parse_token,
+)
 from rusd.runtime.prog_name import program_name
 from rusd.runtime.time_format import format_time_span
 from rusd.tls.errors import TlsError
 
-_SETTINGS: Final = {
-    "ignore_unknown_options": True,
-    "max_content_width": 100,
-    "help_option_names": ["-h", "--help"],
-}
-_MIN_MEMBER_LIFETIME_S: Final = 5
-_YEAR_S: Final = 365 * pki.DAY_S
-_ADVERTISE_FLAGS: Final = ("advertise-client-urls", "initial-advertise-peer-urls")
+_HELP_SETTINGS: Final = {"max_content_width": 100, "help_option_names": ["-h", "--help"]}
+_SETTINGS: Final = {"ignore_unknown_options": True, **_HELP_SETTINGS}
 _FILES_HELP: Final = """\
 As root under systemd, it installs and starts rusd.service, with /etc/rusd/rusd.yaml and the
 certificates in /var/lib/rusd-pki. Elsewhere, or with --dir, the member runs in the foreground.
 
-Further server flags, such as --archive-url, go into the configuration file; `rusd --help-all` lists
+Further server flags, such as --data-dir, go into the configuration file; `rusd --help-all` lists
 them. It is safe to repeat the command."""
+_MAX_FILE_NAME_CHARACTERS: Final = 100
+"""A longer value of --token-file that has a token's prefix is taken for a token."""
+_PORT: Final = click.IntRange(1, 65535)
+_ADDRESS_HELP: Final = (
+    "The IP address or host name at which the other machines and the clients reach this one."
+)
+_EXISTING_DIRECTORY: Final = click.option(
+    "--dir",
+    "directory",
+    type=click.Path(file_okay=False, path_type=Path),
+    help="The --dir that `rusd init` or `rusd join` had.",
+)
 
 
 def _parse_host(text: str) -> str:
@@ -63,7 +74,6 @@ def _parse_host(text: str) -> str:
 
 
 def _machine_options(function: Callable[..., None]) -> Callable[..., None]:
-    port = click.IntRange(1, 65535)
     options: list[tuple[list[str], dict[str, Any]]] = [
         (["--name"], {"metavar": "NAME", "help": "The member's name.  [default: the host name]"}),
         (
@@ -80,12 +90,12 @@ def _machine_options(function: Callable[..., None]) -> Callable[..., None]:
                 "type": _parse_host,
                 "multiple": True,
                 "metavar": "HOST",
-                "help": "A further name or address in the member's certificate, such as that of a "
+                "help": "A further name or address in all members' certificates, such as that of a "
                 "load balancer. Repeatable.",
             },
         ),
-        (["--client-port"], {"type": port, "metavar": "PORT", "help": "[default: 2379]"}),
-        (["--peer-port"], {"type": port, "metavar": "PORT", "help": "[default: 2380]"}),
+        (["--client-port"], {"type": _PORT, "metavar": "PORT", "help": "[default: 2379]"}),
+        (["--peer-port"], {"type": _PORT, "metavar": "PORT", "help": "[default: 2380]"}),
     ]
     function = click.argument("args", nargs=-1, type=click.UNPROCESSED, metavar="")(function)
     for names, settings in reversed(options):
@@ -99,44 +109,6 @@ def _reporting_errors() -> Iterator[None]:
         yield
     except (ConfigError, ContextError, PkiError, TlsError, OSError) as error:
         raise CommandError(str(error)) from None
-
-
-def _check_repetition(
-    machine: Machine,
-    flags: Mapping[str, str],
-    address: str | None,
-    ports: tuple[int | None, int | None],
-    hosts: Sequence[str],
-) -> None:
-    """Fails if a repeated command asks for anything else than the machine has."""
-    stored = machine.check_same(flags)
-    for name, port in zip(_ADVERTISE_FLAGS, ports, strict=True):
-        if address or port:
-            url = parse_url(stored.get(name, "").split(",")[0])
-            if (address or url.host, port or url.port) != (url.host, url.port):
-                raise machine.already_set_up_error("address or port")
-    if missing := set(hosts) - set(machine.pki.hosts()):
-        raise CommandError(
-            f"this machine is already set up, without --host {min(missing)}. To get that name into "
-            f"its certificate, add a URL with it to advertise-client-urls in {machine.config_file}"
-            ", and restart the member"
-        )
-    state = machine.pki.load()
-    if context_name(state) not in context_names():
-        machine.write_context(state, stored["advertise-client-urls"].split(",")[:1])
-
-
-def _start(machine: Machine) -> None:
-    """Starts the member. In the foreground, it prints the next steps itself."""
-    if not machine.start():
-        click.echo("The member is already running.")
-    click.echo(f"\n{next_steps(str(machine.pki.path))}")
-
-
-def _report_files(machine: Machine, settings: Mapping[str, str]) -> None:
-    click.echo(f"  configuration  {machine.config_file}")
-    click.echo(f"  certificates   {machine.pki.path}")
-    click.echo(f"  data           {settings['data-dir']}")
 
 
 @click.command(
@@ -159,7 +131,7 @@ themselves. To grow it to three members:
     "--address",
     type=_parse_host,
     metavar="ADDRESS",
-    help="The IP address or host name at which the other machines and the clients reach this one.",
+    help=_ADDRESS_HELP,
 )
 @_machine_options
 @click.option(
@@ -179,55 +151,10 @@ def init(
     peer_port: int | None,
     cert_lifetime: int | None,
 ) -> None:
-    if cert_lifetime is not None and cert_lifetime < _MIN_MEMBER_LIFETIME_S:
-        raise CommandError(f"--cert-lifetime must be at least {_MIN_MEMBER_LIFETIME_S}s")
     machine = Machine.locate(directory)
     with _reporting_errors():
         flags = machine.parse_flags(args) | ({"name": name} if name else {})
-        with machine.locked():
-            if machine.is_set_up:
-                # Only `init` chooses a cluster token.
-                if "initial-cluster-token" not in machine.check_same({}):
-                    raise machine.foreign_files_error(machine.config_file)
-                if cert_lifetime not in (None, machine.pki.load().member_lifetime_s):
-                    raise CommandError("the cluster exists, and its --cert-lifetime cannot change")
-                _check_repetition(machine, flags, address, (client_port, peer_port), hosts)
-                click.echo(f"This machine is already set up, in {machine.config_file}.")
-            elif address is None:
-                raise CommandError(
-                    "--address is required: the IP address or host name at which the other "
-                    "machines reach this one. To try rusd on one machine, use 127.0.0.1"
-                )
-            else:
-                settings = {
-                    "name": socket.gethostname(),
-                    **machine.settings(address, (client_port or 2379, peer_port or 2380)),
-                    "initial-cluster-token": f"rusd-{secrets.token_hex(8)}",
-                    **flags,
-                }
-                _create_cluster(machine, settings, (address, *hosts), cert_lifetime or _YEAR_S)
-        _start(machine)
-
-
-def _create_cluster(
-    machine: Machine, settings: Mapping[str, str], hosts: Sequence[str], lifetime_s: int
-) -> None:
-    path = machine.pki.path
-    if "read-replica" in settings:
-        raise CommandError("the first member cannot be a read replica")
-    machine.check_new(settings)
-    # Safety: these CAs came from a cluster that has other members, which would trust this one.
-    if exists(path / JOIN_URLS_FILE) and read_join_urls(str(path)):
-        raise machine.foreign_files_error(path)
-    state = machine.stored_state() or pki.create_state(lifetime_s)
-    machine.pki.save_join_urls(())
-    machine.pki.save(state)
-    machine.pki.refresh(state, settings["name"], hosts)
-    url = settings["advertise-client-urls"]
-    click.echo(f"Created a cluster with mutual TLS and authentication: {settings['name']} at {url}")
-    _report_files(machine, settings)
-    machine.write_context(state, [url])
-    machine.write_config(settings)
+        init_machine(machine, Request(address, client_port, peer_port, hosts, flags), cert_lifetime)
 
 
 @command(
@@ -263,7 +190,8 @@ Give `-` as TOKEN to read it from standard input, or use --token-file. Other use
 can see a token on the command line until it is used.
 
 New members become voters in pairs, so that the number of voters stays odd. A machine with the
-address or the --name of a lost member replaces that member.
+address or the --name of a lost member replaces that member. On a machine that is a member, the
+command repairs lost or outdated keys.
 
 {_FILES_HELP}""",
 )
@@ -271,17 +199,18 @@ address or the --name of a lost member replaces that member.
     "--address",
     type=_parse_host,
     metavar="ADDRESS",
-    help="The IP address or host name at which the other machines and the clients reach this one.  "
-    "[default: the address from which it reaches the cluster]",
+    help=f"{_ADDRESS_HELP}  [default: the address from which it reaches the cluster]",
 )
 @click.option("--token-file", type=click.Path(), metavar="FILE", help="Read the token from a file.")
 @click.option("--replace", metavar="NAME", help="Take the place of this lost member.")
+@click.option("--yes", "-y", is_flag=True, help="Do not ask before the lost member is removed.")
 @_machine_options
 def join(
     args: tuple[str, ...],
     address: str | None,
     token_file: str | None,
     replace: str | None,
+    yes: bool,
     name: str | None,
     directory: Path | None,
     hosts: tuple[str, ...],
@@ -292,67 +221,91 @@ def join(
     with _reporting_errors():
         token, server_args = _read_token(args, token_file)
         flags = machine.parse_flags(server_args) | ({"name": name} if name else {})
-        with machine.locked():
-            state = machine.stored_state()
-            if state is not None and not joining.is_own_token(token, state):
-                raise machine.foreign_files_error(machine.pki.path)
-            if machine.is_set_up:
-                _check_repetition(machine, flags, address, (client_port, peer_port), hosts)
-                click.echo(f"This machine has already joined, with {machine.config_file}.")
-            else:
-                anchor, local_address = joining.find_cluster(token)
-                address = address or local_address
-                settings = machine.settings(address, (client_port or 2379, peer_port or 2380))
-                settings |= flags
-                machine.check_new(settings)
-                joined = joining.redeem(machine, token, anchor, settings, replace or "")
-                _join_cluster(machine, token, joined, settings, (address, *hosts))
-        _start(machine)
+        request = Request(address, client_port, peer_port, hosts, flags)
+        join_machine(machine, token, request, replace or "", is_sure=yes)
 
 
 def _read_token(args: Sequence[str], token_file: str | None) -> tuple[Token, Sequence[str]]:
-    """Returns the token, and the remaining arguments."""
+    """Returns the token, and the remaining arguments. No error repeats a token."""
     word = args[0] if args and (args[0] == "-" or not args[0].startswith("-")) else None
-    # The token may also follow server flags. No error about those must repeat it.
-    word = next((each for each in args if each.startswith("rusd1_")), word)
+    # The token may also follow server flags.
+    word = next((each for each in args if PREFIX in each), word)
     if (word is None) == (token_file is None):
         raise CommandError("give one token: as an argument, as `-` on stdin, or with --token-file")
+    if PREFIX in (token_file or "") and len(token_file or "") > _MAX_FILE_NAME_CHARACTERS:
+        raise CommandError("--token-file takes a file's name: give the token itself without it")
     text = word or ""
-    if token_file is not None or word == "-":
-        if word == "-" and sys.stdin.isatty():
-            text = click.prompt("Token", hide_input=True, err=True)
-        else:
-            with click.open_file(token_file or "-", encoding="utf-8-sig", errors="replace") as file:
-                text = file.read(2 * MAX_TOKEN_CHARACTERS)
-    return parse_token(text), [each for each in args if each != word]
+    if word == "-" and sys.stdin.isatty():
+        text = click.prompt("Token", hide_input=True, err=True)
+    elif token_file is not None or word == "-":
+        with click.open_file(token_file or "-", "rb") as file:
+            content = file.read(4 * MAX_TOKEN_CHARACTERS)
+        # PowerShell writes UTF-16.
+        text = content.decode(json.detect_encoding(content), "replace")
+    remaining = [each for each in args if each != word]
+    if any(PREFIX in each for each in remaining):
+        raise CommandError("give only one token")
+    return parse_token(text), remaining
 
 
-def _join_cluster(
-    machine: Machine,
-    token: Token,
-    joined: pb.JoinResponse,
-    settings: Mapping[str, str],
-    hosts: Sequence[str],
+@click.command(context_settings=_HELP_SETTINGS)
+@_EXISTING_DIRECTORY
+def leave(directory: Path | None) -> None:
+    """Retire this machine: remove its member from the cluster.
+
+    It hands over the leadership, removes the member, stops it, and disables its unit. It refuses if
+    the remaining members would have no quorum. The data and the keys stay until `rusd reset`.
+    """
+    # This command and the next two are imported late, because they load much of the server.
+    from rusd.cli.setup.leaving import leave_cluster
+
+    with _reporting_errors():
+        leave_cluster(Machine.locate(directory))
+
+
+@click.command(context_settings=_HELP_SETTINGS)
+@_EXISTING_DIRECTORY
+@click.option("--yes", "-y", is_flag=True, help="Do not ask.")
+@click.option(
+    "--erase-data",
+    is_flag=True,
+    help="Go on even if this machine is still a member, or may have the only copy of the data.",
+)
+def reset(directory: Path | None, yes: bool, erase_data: bool) -> None:
+    """Erase this machine's member, so that it can be set up again.
+
+    It shows what it erases, and asks: the data, the keys, the configuration, the context and the
+    unit. Run `rusd leave` first, unless the whole cluster is to end.
+    """
+    from rusd.cli.setup.resetting import reset_machine
+
+    with _reporting_errors():
+        reset_machine(Machine.locate(directory), is_sure=yes, erases_data=erase_data)
+
+
+@click.command(context_settings=_HELP_SETTINGS)
+@click.option("--address", type=_parse_host, metavar="ADDRESS", help=_ADDRESS_HELP)
+@click.option("--client-port", type=_PORT, metavar="PORT", help="[default: unchanged]")
+@click.option("--peer-port", type=_PORT, metavar="PORT", help="[default: unchanged]")
+@click.option("--listen-client-urls", metavar="URLS", help="Only behind NAT.")
+@click.option("--listen-peer-urls", metavar="URLS", help="Only behind NAT.")
+@_EXISTING_DIRECTORY
+def move(
+    address: str | None,
+    client_port: int | None,
+    peer_port: int | None,
+    directory: Path | None,
+    **listen_urls: str | None,
 ) -> None:
-    used = pb.Record(serial=pki.serial_of(token.certificate), is_revoked=True)
-    state = pki.merge(machine.stored_state() or pb.State(), pki.with_records(joined.state, used))
-    # The list of members is stored first, so that `init` never takes these CAs for its own.
-    machine.pki.save_join_urls([url for each in joined.members for url in each.peerURLs])
-    machine.pki.save(state)
-    machine.pki.refresh(state, joined.name, hosts)
-    url = settings["advertise-client-urls"]
-    lost = joined.lost
-    # At the same address, the member replaces its predecessor, as after a disk loss.
-    if lost.ID and settings["initial-advertise-peer-urls"] not in lost.peerURLs:
-        joining.remove_member(machine, token, lost)
-    click.echo(f"Joining the cluster at {token.url}: {joined.name} at {url}")
-    _report_files(machine, settings)
-    if lost.ID:
-        click.echo(
-            f"It replaces {lost.name or 'a member'}, whose machine had the CAs' keys. Unless you "
-            "erase its disk, run `rusd cert rotate-ca`."
-        )
-    others = [url for each in joined.members for url in each.clientURLs]
-    machine.write_context(state, [url, *others])
-    machine.write_config({"name": joined.name, **settings})
-    joining.forget_attempt(machine)
+    """Give this machine's member another address.
+
+    Run it once the machine has the new address; the old one may be gone. It restarts the member,
+    which keeps its data and gets new certificates. Move one machine at a time.
+    """
+    from rusd.cli.setup.moving import move_machine
+
+    flags = {name.replace("_", "-"): urls for name, urls in listen_urls.items() if urls}
+    if not (address or client_port or peer_port):
+        raise CommandError("give the new --address, --client-port or --peer-port")
+    with _reporting_errors():
+        move_machine(Machine.locate(directory), Request(address, client_port, peer_port, (), flags))

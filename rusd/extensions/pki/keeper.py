@@ -9,20 +9,22 @@ caller sends the merged state in a second call if the callee lacks something.
 import asyncio
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 from rusd.config import Config, ConfigError
+from rusd.node.environment import Environment
 from rusd.pb import pki_pb2 as pb
 from rusd.peers.errors import PeerCallError
 from rusd.peers.protocol import PeerMethod
 from rusd.peers.transport import PeerTransport
 from rusd.peers.typed_rpc import PeerRpc
 from rusd.pki import state as pki
-from rusd.pki.directory import PkiDirectory
+from rusd.pki.directory import PkiDirectory, SharedTrust
 from rusd.pki.state import PkiError
 from rusd.runtime.log import Logger
 from rusd.statemachine.membership import Membership
 
+_T = TypeVar("_T")
 _SYNC: Final = PeerRpc(PeerMethod.PKI_SYNC, pb.SyncRequest, pb.SyncResponse)
 _SYNC_TIMEOUT_S: Final = 2.0
 _FAILED: Final = "failed to update the certificates"
@@ -31,18 +33,22 @@ _FAILED: Final = "failed to update the certificates"
 class StateKeeper:
     """Owns the state and its files. It needs neither the member's data nor a quorum."""
 
-    def __init__(self, config: Config, log: Logger) -> None:
-        """Loads the state, and renews what has expired while the member was off. Raises
-        ConfigError.
+    def __init__(self, config: Config, environment: Environment, log: Logger) -> None:
+        """Loads the state, renews what has expired while the member was off, and repairs lost
+        files. Raises ConfigError.
         """
-        self.directory = PkiDirectory(Path(config.pki_dir))
+        self.directory = PkiDirectory(Path(config.pki_dir), environment.time)
+        self.time = environment.time
+        self._thread = environment.create_executor(1, "pki")
         self._name = config.name
         urls = (*config.advertise_client_urls, *config.initial_advertise_peer_urls)
-        self._hosts = [url.host for url in urls if not url.is_unix]
+        self.own_hosts = [url.host for url in urls if not url.is_unix]
         self._log = log
         self._lock = asyncio.Lock()
-        self.join_urls: list[str] | None = None
-        """The other members' peer URLs, which the next `change` stores; None while unknown."""
+        self.shared: SharedTrust | None = None
+        """The cluster's settings, which the next `change` applies; None while they are unknown."""
+        self.appended_cas: list[bytes] = []
+        """The client CAs that only this machine's file names."""
         self.error = ""
         """Why the files do not match the state; empty if they do."""
         try:
@@ -64,6 +70,14 @@ class StateKeeper:
         if error := await asyncio.shield(self._change(change)):
             raise PkiError(error)
 
+    async def run_blocking(self, work: Callable[[], _T]) -> _T:
+        """Runs `work` on the thread that writes the files."""
+        return await asyncio.get_running_loop().run_in_executor(self._thread, work)
+
+    def close(self) -> None:
+        """Lets the thread exit."""
+        self._thread.shutdown(wait=False)
+
     async def _change(self, change: Callable[[pb.State], pb.State]) -> str:
         async with self._lock:
             try:
@@ -71,7 +85,7 @@ class StateKeeper:
             except PkiError as error:
                 return str(error)
             try:
-                await asyncio.to_thread(self._store, changed)
+                await self.run_blocking(lambda: self._store(changed))
             except (OSError, PkiError) as error:
                 self._report(error)
             else:
@@ -80,11 +94,11 @@ class StateKeeper:
 
     def _store(self, state: pb.State) -> None:
         before = pki.issuer_names(self.state)
+        state = pki.without_expired(state, self.time())
         self.directory.save(state)
         self.state = state
-        self.state = self.directory.refresh(state, self._name, self._hosts)
-        if self.join_urls is not None:
-            self.directory.save_join_urls(self.join_urls)
+        self.state = self.directory.refresh(state, self._name, self.own_hosts, self.shared)
+        self.appended_cas = self.directory.appended_cas(state, "client")
         if (issuers := pki.issuer_names(state)) != before:
             self._log.info("the cluster's CAs have changed", trusted=issuers, signing=issuers[-1])
 

@@ -1,5 +1,6 @@
 """The Pki service, behind `rusd invite`, `rusd join` and `rusd cert`."""
 
+import asyncio
 import hashlib
 import secrets
 from collections.abc import Awaitable, Callable, Iterable, Iterator
@@ -16,9 +17,11 @@ from rusd.api.batch import each_request
 from rusd.api.method_permissions import Access
 from rusd.api.rpc import Audit, Rpc
 from rusd.config import Config
-from rusd.extensions.pki.admission import plan_join
+from rusd.extensions.pki.admission import Admission, RetryLaterError
 from rusd.extensions.pki.keeper import StateKeeper, StateSync
+from rusd.extensions.pki.shared_trust import setting_items
 from rusd.maintenance.diagnostics import display_name
+from rusd.node.linearizable_read import UNCONFIRMED_READ_ERRORS
 from rusd.pb import pki_pb2 as pb
 from rusd.pki import state as pki
 from rusd.pki.state import PkiError
@@ -52,7 +55,11 @@ class PkiService:
     ) -> None:
         self._url = config.advertise_client_urls[0].text
         self._keeper = keeper
+        self._time = keeper.time
+        self._admission = Admission(node.membership_changer, state.membership, node.peers)
+        self._join_lock = asyncio.Lock()
         self._sync = sync
+        self._state = state
         self._membership = state.membership
         self._auth_store = state.auth_store
         self._node = node
@@ -88,6 +95,8 @@ class PkiService:
         async def respond(client: UnaryClient, tag: int, caller: str, request: _Request) -> None:
             try:
                 body = (await serve(caller, request)).SerializeToString()
+            except RetryLaterError as error:
+                client.fail(tag, Status(Code.ABORTED, f"rusd: {error}"))
             except PkiError as error:
                 client.fail(tag, Status(Code.FAILED_PRECONDITION, f"rusd: {error}"))
             except Exception as error:
@@ -112,10 +121,9 @@ class PkiService:
         key = _parse_public_key(request.public_key)
         name, holder = self._subject(request)
         hosts = request.hosts if request.kind == pb.Record.MEMBER else []
-        members = self._membership.members.values()
-        response = pb.IssueResponse(
-            endpoints=sorted(url for x in members if not x.isReadReplica for url in x.clientURLs)
-        )
+        await self._confirm_quorum()
+        now = self._time()
+        response = pb.IssueResponse(endpoints=self._endpoints())
 
         def issue(state: pb.State) -> pb.State:
             if len(state.records) >= _MAX_RECORDS:
@@ -124,7 +132,7 @@ class PkiService:
                     "which is the limit: `rusd cert rotate-ca` forgets the revoked ones"
                 )
             try:
-                leaf = pki.sign(state, "client", key, name, request.lifetime_s, hosts)
+                leaf = pki.sign(state, "client", key, name, request.lifetime_s, hosts, now=now)
             except ValueError as error:
                 raise PkiError(f"cannot issue this certificate: {error}") from None
             response.record.CopyFrom(pki.record_of(leaf, request.kind, holder))
@@ -135,7 +143,8 @@ class PkiService:
                 lifetime_s = request.lifetime_s
                 # With one serial number, revoking the record revokes both certificates.
                 serial = leaf.serial_number
-                peer = pki.sign(state, "peer", key, pki.PEER_COMMON_NAME, lifetime_s, hosts, serial)
+                peer_name = pki.PEER_COMMON_NAME
+                peer = pki.sign(state, "peer", key, peer_name, lifetime_s, hosts, serial, now)
                 response.peer_certificate = pki.chain(state, "peer", peer)
                 response.ca = "".join(each.certificate for each in pki.trusted(state, "client"))
                 response.peer_ca = "".join(each.certificate for each in pki.trusted(state, "peer"))
@@ -166,45 +175,60 @@ class PkiService:
         raise PkiError("only a user, an invitation, or a member with hosts gets a certificate")
 
     async def _join(self, caller: str, request: pb.JoinRequest) -> pb.JoinResponse:
-        attempt = hashlib.sha256(request.SerializeToString(deterministic=True)).hexdigest()
-        response = pb.JoinResponse()
+        attempt = hashlib.sha256(request.attempt).hexdigest()
 
-        def redeem(state: pb.State) -> pb.State:
+        def find_invitation(state: pb.State) -> pb.Record:
             record = next((x for x in state.records if x.user == caller), pb.Record())
             # Safety: only the inviting member redeems a token, or two members could each do so.
             if record.kind != pb.Record.INVITATION or record.holder != self._url:
                 raise PkiError("this member knows no such token, or it has expired")
             # Safety: a token works once. Only the machine that has used it may repeat its call.
-            if not pki.is_valid(record) or record.redeemed_by not in ("", attempt):
+            if not pki.is_valid(record, self._time()) or record.redeemed_by not in ("", attempt):
                 raise PkiError("the token has already been used, or has expired or been revoked")
-            members = list(self._membership.members.values())
-            if record.redeemed_by and all(each.name != request.replaces for each in members):
-                request.replaces = ""  # The first attempt has already removed the lost member.
-            response.CopyFrom(plan_join(request, members, self._is_up))
-            return pki.with_records(state, pb.Record(serial=record.serial, redeemed_by=attempt))
+            return record
+
+        def redeem(state: pb.State) -> pb.State:
+            serial = find_invitation(state).serial
+            return pki.with_records(state, pb.Record(serial=serial, redeemed_by=attempt))
 
         # Any client can call this method, so others are turned away before they wait for the lock.
-        if not caller.startswith(INVITATION_PREFIX):
+        if not caller.startswith(INVITATION_PREFIX) or not request.attempt:
             raise PkiError("joining needs a token from `rusd invite`")
-        await self._keeper.change(redeem)
-        self._log.info(
-            "a machine has redeemed an invitation, and has received the CAs' keys",
-            invitation=caller,
-            name=response.name,
-            peer_url=request.peer_url,
-        )
-        response.state.CopyFrom(self._keeper.state)
+        async with self._join_lock:
+            is_repeated = bool(find_invitation(self._keeper.state).redeemed_by)
+            await self._confirm_quorum()
+            response = await self._admission.admit(
+                request, lambda: self._keeper.change(redeem), is_repeated=is_repeated
+            )
+        if response.is_admitted:
+            self._log.info(
+                "a machine has redeemed an invitation, and has received the CAs' keys",
+                invitation=caller,
+                name=response.name,
+                peer_url=request.peer_url,
+            )
+            response.state.CopyFrom(self._keeper.state)
         return response
 
-    def _is_up(self, member: int) -> bool:
-        is_local = member == self._membership.local_id
-        return is_local or self._node.peers.active_since(member) is not None
+    async def _confirm_quorum(self) -> None:
+        """Waits until this member's list of members is current. Raises RetryLaterError."""
+        try:
+            await self._node.read_index.confirm()
+        except UNCONFIRMED_READ_ERRORS:
+            raise RetryLaterError(
+                "the cluster has no quorum, and grants no access without one: start its members"
+            ) from None
+
+    def _endpoints(self) -> list[str]:
+        """Returns the URLs for clients. A learner is left out, because it rejects their calls."""
+        voters = {url for each in self._membership.voters for url in each.clientURLs}
+        return setting_items(self._state, "endpoints") or sorted(voters)
 
     async def _list(self, _caller: str, _request: pb.ListRequest) -> pb.ListResponse:
         await self._sync.with_all()
         state = self._keeper.state
         return pb.ListResponse(
-            records=[each for each in state.records if not pki.has_expired(each)],
+            records=[each for each in state.records if not pki.has_expired(each, self._time())],
             issuers=pki.issuer_names(state),
             generation=state.generations[-1].number,
         )
@@ -232,7 +256,8 @@ class PkiService:
         def begin(state: pb.State) -> pb.State:
             is_next = request.generation == state.generations[-1].number + 1
             is_rotating = len(pki.trusted(state, "client")) > 1
-            return pki.with_new_generation(state) if is_next and not is_rotating else state
+            is_due = is_next and not is_rotating
+            return pki.with_new_generation(state, self._time()) if is_due else state
 
         await self._sync.with_all()
         await self._keeper.change(begin)
@@ -277,7 +302,7 @@ class PkiService:
                     "a new certificate if it has none, and restart it"
                 )
         signing = pki.issuer_names(state)[-1]
-        valid = [each for each in state.records if pki.is_valid(each)]
+        valid = [each for each in state.records if pki.is_valid(each, self._time())]
         renewed = {x.user for x in valid if x.kind == pb.Record.USER and x.issuer == signing}
         for record in valid:
             if record.issuer == signing:

@@ -30,9 +30,8 @@ def test_shared_host_name_replaces_no_member() -> None:
     assert (joined.name, joined.HasField("lost")) == ("m3-10.0.0.9", False)
 
 
-def test_join_that_the_cluster_would_keep_rejecting_fails_at_once() -> None:
-    with pytest.raises(PkiError, match="add --replace m3"):
-        plan(3, down=3)
-    assert plan(3, down=3, is_read_replica=True).name == "new"
+def test_plan_names_the_other_members_that_are_down() -> None:
+    assert plan(3, down=3).unreachable == ["m3"]
+    assert plan(3, down=3, replaces="m3").unreachable == []
     with pytest.raises(PkiError, match="no member is named m7"):
         plan(3, replaces="m7")

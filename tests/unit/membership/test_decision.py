@@ -11,11 +11,24 @@ from google.protobuf.message import Message
 
 from rusd.config import ConfigError, load
 from rusd.membership import decision
-from rusd.membership.decision import AddMember, Bootstrap, Facts, Join, Refuse, Rejoin, Resume, Wait
+from rusd.membership.decision import (
+    AddMember,
+    Bootstrap,
+    Facts,
+    Join,
+    Reclassify,
+    Refuse,
+    Reinspect,
+    Rejoin,
+    Resume,
+    Retire,
+    Wait,
+)
 from rusd.membership.local import DataDirState, DataSummary, Force, LocalState
 from rusd.membership.probe import HistoryComparison, ProbeOutcome, ProbeResult
 from rusd.node.identity import MemberIdentity, bootstrap_identity
 from rusd.pb import membership_pb2 as pb
+from rusd.pb.machine_pb2 import MachineRecord
 from rusd.pb.rpc_pb2 import Member, MemberListResponse, ResponseHeader
 from rusd.raft.history import Position
 from rusd.statemachine.ids import LearnerOrigin, generate_learner_id
@@ -129,6 +142,19 @@ SUPERSEDED = LocalState(DataDirState.SUPERSEDED, DATA)
 FORCED = replace(ACTIVE, force=Force.REQUESTED)
 SPENT = replace(ACTIVE, force=Force.SPENT, other_voters=DATA.peers, is_voter=True)
 SPENT_PAIR = replace(SPENT, other_voters=DATA.peers[:1], was_forced=True)
+MACHINE = MachineRecord(
+    state=MachineRecord.MEMBER, cluster_id=CLUSTER_ID, own=STARTED[2], others=WITHOUT_M3
+)
+FIRST = MachineRecord(state=MachineRecord.JOINING)
+JOINING = MachineRecord(state=MachineRecord.JOINING, others=WITHOUT_M3)
+SOLE = MachineRecord(state=MachineRecord.MEMBER)
+RETIRED = MachineRecord(state=MachineRecord.RETIRED)
+
+
+def on_machine(local: LocalState, machine: MachineRecord = MACHINE) -> LocalState:
+    return replace(local, machine=machine)
+
+
 CONFLICTS = HistoryComparison.CONFLICTS
 BEHIND = HistoryComparison.BEHIND
 COVERS = HistoryComparison.COVERS
@@ -705,7 +731,63 @@ DECISION_CASES = {
         [NO_AUTO_REJOIN_FLAG],
     ),
     "superseded, only the rejected side responds": DecisionCase(
-        SUPERSEDED, [running_peer(2)], Wait
+        replace(SUPERSEDED, summary=replace(DATA, peers=DATA.peers[:1])), [running_peer(2)], Wait
+    ),
+    "superseded, the decision has ended": DecisionCase(SUPERSEDED, [running_peer(2)], Reinspect),
+    # Machines from `rusd init` and `rusd join`.
+    "first machine": DecisionCase(on_machine(EMPTY, FIRST), [], Bootstrap, [ALONE_FLAG], 0.0),
+    "only machine has lost its data": DecisionCase(
+        on_machine(EMPTY, SOLE), [], Wait, [ALONE_FLAG], text="only member"
+    ),
+    "machine has lost its data, others down": DecisionCase(
+        on_machine(EMPTY), [unreachable_peer(1)], Wait, text="Start the others"
+    ),
+    "machine has lost its data": DecisionCase(on_machine(EMPTY), [running_peer(1)], Rejoin),
+    "machine gets its slot": DecisionCase(
+        on_machine(EMPTY, JOINING), [running_peer(1, M3_ADDED, code=pb.GRANTED)], Join
+    ),
+    "joining machine, others down": DecisionCase(
+        on_machine(EMPTY, JOINING), [unreachable_peer(1)], Wait, text="cannot join yet"
+    ),
+    "unlisted machine asks the quorum": DecisionCase(
+        on_machine(EMPTY), [running_peer(1, WITHOUT_M3)], Rejoin
+    ),
+    "unlisted machine, no quorum": DecisionCase(
+        on_machine(EMPTY), [running_peer(1, WITHOUT_M3, code=pb.NO_QUORUM)], Wait
+    ),
+    "removed machine without data": DecisionCase(
+        on_machine(EMPTY), [running_peer(1, WITHOUT_M3, code=pb.NO_SUCH_MEMBER)], Retire
+    ),
+    "machine removed before its first start": DecisionCase(
+        on_machine(EMPTY, JOINING), [running_peer(1, WITHOUT_M3, code=pb.NO_SUCH_MEMBER)], Retire
+    ),
+    "removed machine with corrupt data": DecisionCase(
+        on_machine(CORRUPT),
+        [running_peer(1, WITHOUT_M3, code=pb.NO_SUCH_MEMBER, is_verified=True)],
+        Retire,
+    ),
+    "machine has lost its data while it moved": DecisionCase(
+        on_machine(EMPTY),
+        [running_peer(1, (*WITHOUT_M3, member(M3, 7)), code=pb.NO_SUCH_MEMBER)],
+        Wait,
+        text=f"member update --peer-urls={url(3)} {M3:x}",
+    ),
+    "retired machine": DecisionCase(on_machine(ACTIVE, RETIRED), [], Retire),
+    "retired machine, forced": DecisionCase(on_machine(FORCED, RETIRED), [], Retire),
+    "new machine": DecisionCase(on_machine(EMPTY, MachineRecord()), [], Refuse, text="rusd join"),
+    "machine with its data": DecisionCase(on_machine(ACTIVE), [], Resume),
+    "machine with foreign data": DecisionCase(on_machine(SOLO), [], Refuse, text="another cluster"),
+    "machine with foreign data, forced": DecisionCase(
+        on_machine(replace(SOLO, force=Force.REQUESTED)), [], Resume
+    ),
+    "machine with data from its first day": DecisionCase(
+        on_machine(replace(ACTIVE, predates_machine=True)), [], Reclassify
+    ),
+    "machine restored alone": DecisionCase(
+        on_machine(RESTORED_SOLO), [], Wait, [ALONE_FLAG], text="has other members"
+    ),
+    "only machine restored": DecisionCase(
+        on_machine(RESTORED_SOLO, SOLE), [], Resume, [ALONE_FLAG]
     ),
     "invited": DecisionCase(
         EMPTY,

@@ -2,11 +2,9 @@
 
 import ssl
 import time
-from contextlib import AbstractContextManager
 from functools import reduce
 from itertools import permutations
 from pathlib import Path
-from unittest.mock import patch
 
 import pytest
 from cryptography import x509
@@ -20,10 +18,6 @@ from rusd.pki.directory import PkiDirectory
 from rusd.pki.state import PkiError
 
 YEAR_S = 365 * pki.DAY_S
-
-
-def clock_ahead(days: int) -> AbstractContextManager[object]:
-    return patch("time.time", return_value=time.time() + days * pki.DAY_S)
 
 
 def new_record(state: pb.State) -> pb.Record:
@@ -95,8 +89,8 @@ def test_revocation_survives_a_clock_that_is_ahead() -> None:
     state = pki.create_state(YEAR_S)
     revoked, unrevoked = new_record(state), new_record(state)
     revoked.is_revoked = True
-    with clock_ahead(days=900):
-        assert list(pki.with_records(state, revoked, unrevoked).records) == [revoked]
+    state = pki.with_records(state, revoked, unrevoked)
+    assert list(pki.without_expired(state, time.time() + 900 * pki.DAY_S).records) == [revoked]
 
 
 @pytest.mark.parametrize("port", ["client", "peer"])
@@ -123,8 +117,8 @@ def test_certificates_are_renewed_with_their_keys_and_names(
 ) -> None:
     directory = set_up(tmp_path, pki.create_state(YEAR_S))
     before = contents(tmp_path)
-    with clock_ahead(days):
-        directory.refresh(directory.load(), "m1", [])
+    later = PkiDirectory(tmp_path, lambda: time.time() + days * pki.DAY_S)
+    later.refresh(directory.load(), "m1", [])
     after = contents(tmp_path)
     changed = {name for name in after if after[name] != before[name]}
     renewed = {"server.crt", "peer.crt", "root.crt", "authority.json"}
@@ -196,5 +190,5 @@ def test_error_for_a_corrupt_state_has_no_key(tmp_path: Path) -> None:
     directory = set_up(tmp_path, pki.create_state(YEAR_S))
     file = tmp_path / "authority.json"
     file.write_text(file.read_text().replace('"key"', '"number"').replace('"peer"', '"client"'))
-    with pytest.raises(PkiError, match=r"is corrupt: copy that file from another member$"):
+    with pytest.raises(PkiError, match=r"is corrupt: run `rusd invite` .* on this one$"):
         directory.load()

@@ -1,0 +1,95 @@
+"""Keeps a member's certificate files in line with the cluster's `hosts` and `client-ca`."""
+
+from collections.abc import Iterator
+from functools import partial
+from typing import Final
+
+from rusd.config.machine import read_machine, update_machine
+from rusd.config.url import parse_url
+from rusd.extensions.pki.keeper import StateKeeper
+from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
+from rusd.node.errors import TimedOutError
+from rusd.pb.machine_pb2 import MachineRecord
+from rusd.pki.authority import LOCAL_HOSTS
+from rusd.pki.directory import SharedTrust, canonical_host
+from rusd.pki.state import PkiError
+from rusd.runtime.shell import format_command
+from rusd.server.extension import Node, ReplicatedState
+from rusd.statemachine.entry import RequestKind
+
+_HOSTS: Final = "hosts"
+
+
+def setting_items(state: ReplicatedState, name: str) -> list[str]:
+    """Returns the items of a setting that is a list."""
+    return [each for each in state.settings.get(name).split(",") if each]
+
+
+class SharedTrustFollower:
+    """Applies the settings to the files. Use it only once the member has caught up.
+
+    The names that `--host` has put into a machine's certificate first become part of `hosts`, so
+    that every member serves under them, including those that join later.
+    """
+
+    def __init__(self, keeper: StateKeeper, state: ReplicatedState, node: Node) -> None:
+        self._keeper = keeper
+        self._state = state
+        self._node = node
+        self._has_shared_hosts = False
+        self._is_current = False
+        state.settings.on_change.append(self._invalidate)
+
+    async def follow(self) -> None:
+        """Updates the files if the settings have changed. The next call retries a failure."""
+        state = self._state
+        if self._is_current or RequestKind.SETTING in state.feature_level.disabled_kinds:
+            return
+        try:
+            self._has_shared_hosts = self._has_shared_hosts or await self._share_hosts()
+            if self._has_shared_hosts:
+                self._is_current = True
+                balancers = [parse_url(each).host for each in setting_items(state, "endpoints")]
+                hosts = (*setting_items(state, _HOSTS), *balancers)
+                self._keeper.shared = SharedTrust(hosts, state.settings.get("client-ca").encode())
+                await self._keeper.change()
+        except (OSError, PkiError, TimedOutError):
+            # The keeper reports an unusable directory, and keeps trying to write it.
+            pass
+
+    def findings(self) -> Iterator[Finding]:
+        """Reports client CAs that an operator has added to this member's file alone."""
+        if self._keeper.shared is not None and self._keeper.appended_cas:
+            path = str(self._keeper.directory.path / "client-ca.crt")
+            command = format_command("rusd config set client-ca", path)
+            yield Finding(
+                DoctorCheck.CERTIFICATES,
+                Severity.WARNING,
+                f"{path} has a CA that the cluster's setting lacks, so other members may reject "
+                "that CA's clients",
+                f"Run `{command}` on its machine, or remove the CA from that file",
+            )
+
+    def _invalidate(self) -> None:
+        self._is_current = False
+
+    async def _share_hosts(self) -> bool:
+        """Adds this machine's further names to the setting, once. Returns whether that is done."""
+        keeper = self._keeper
+        path = keeper.directory.path
+        if (await keeper.run_blocking(partial(read_machine, path))).has_shared_hosts:
+            return True
+        own = set(map(canonical_host, (*keeper.own_hosts, *LOCAL_HOSTS)))
+        further = [x for x in await keeper.run_blocking(keeper.directory.hosts) if x not in own]
+        before = self._state.settings.get(_HOSTS)
+        after = ",".join(dict.fromkeys((*setting_items(self._state, _HOSTS), *further)))
+        if after != before and not await self._node.settings.compare_and_swap(
+            _HOSTS, before, after
+        ):
+            return False
+
+        def mark(record: MachineRecord) -> None:
+            record.has_shared_hosts = True
+
+        await keeper.run_blocking(partial(update_machine, path, mark))
+        return True
