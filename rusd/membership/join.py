@@ -19,7 +19,6 @@ from rusd.client.options import Options
 from rusd.config import Config
 from rusd.config.url import Url, parse_url
 from rusd.membership.credentials import add_joining_key, join_login
-from rusd.membership.decision import Join, Refuse, Wait, identity_from_member_list
 from rusd.membership.login import AUTH_ERROR_CODES, NotRusdError, log_in_to_rusd
 from rusd.membership.probe import (
     PROBE_TIMEOUT_S,
@@ -30,6 +29,8 @@ from rusd.membership.probe import (
     sorted_peer_urls,
 )
 from rusd.membership.reconfiguration import ADD_READ_REPLICA_METHOD, JOIN_METADATA_KEY
+from rusd.membership.rules.actions import Join, Refuse, Wait
+from rusd.membership.rules.slots import identity_from_member_list
 from rusd.node.environment import Environment
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.overview_pb2 import AddReadReplicaRequest

@@ -21,21 +21,6 @@ from rusd.config.url import LookupFailedError, look_up_hosts
 from rusd.config.validate import check_bootstrap
 from rusd.membership import decision
 from rusd.membership.credentials import sign_response
-from rusd.membership.decision import (
-    AddMember,
-    Bootstrap,
-    CheckBootstrap,
-    Facts,
-    Join,
-    Reclassify,
-    Refuse,
-    Reinspect,
-    Rejoin,
-    Resume,
-    Retire,
-    StartupAction,
-    Wait,
-)
 from rusd.membership.join import JoinClient
 from rusd.membership.local import USABLE, WITHOUT_DATA, DataDirState, LocalState, RestartError
 from rusd.membership.password_exchange import PasswordExchange
@@ -49,6 +34,24 @@ from rusd.membership.probe import (
     sorted_peer_urls,
 )
 from rusd.membership.rejoin_client import RejoinClient
+from rusd.membership.rules import any_data
+from rusd.membership.rules.actions import (
+    AddMember,
+    Bootstrap,
+    CheckBootstrap,
+    Join,
+    Reclassify,
+    Refuse,
+    Reinspect,
+    Rejoin,
+    Resume,
+    Retire,
+    StartupAction,
+    Wait,
+)
+from rusd.membership.rules.facts import Facts, initial_peers, own_peer_urls
+from rusd.membership.rules.slots import find_member_by_peer_urls
+from rusd.membership.rules.without_data import find_invitation
 from rusd.node.environment import Environment
 from rusd.node.errors import BootstrapError, RetiredError
 from rusd.node.identity import MemberIdentity, bootstrap_identity
@@ -151,7 +154,7 @@ class StartupProcedure:
             if not config.join and local.machine is None:
                 await self._wait_for_own_names()
                 check_bootstrap(config)
-                self._add_targets(decision.initial_peers(config))
+                self._add_targets(initial_peers(config))
         elif local.data_state is DataDirState.ACTIVE:
             self._add_targets(local.other_voters)
         else:
@@ -176,7 +179,7 @@ class StartupProcedure:
         """
         advertised = {url.text for url in self._config.initial_advertise_peer_urls}
         differing = sorted(advertised.symmetric_difference(self._own_urls))
-        deadline = self._loop.time() + decision.NAME_TIMEOUT_S
+        deadline = self._loop.time() + any_data.NAME_TIMEOUT_S
         while self._config.initial_cluster_state == "new" and self._loop.time() < deadline:
             failures = [str(each) for each in await look_up_hosts(differing) if each.error]
             if not failures:
@@ -297,7 +300,7 @@ class StartupProcedure:
 
     @property
     def _own_urls(self) -> PeerUrls:
-        return decision.own_peer_urls(self.local, self._config)
+        return own_peer_urls(self.local, self._config)
 
     def _add_targets(self, targets: Iterable[PeerUrls]) -> None:
         for urls in targets:
@@ -385,9 +388,9 @@ class StartupProcedure:
         if listed and self._own_urls not in listed:
             await look_up_hosts(chain(self._own_urls, *listed))
         try:
-            if entry := decision.find_invitation(self.local, self._config, reply):
+            if entry := find_invitation(self.local, self._config, reply):
                 self._registered_urls[reply.urls] = sorted_peer_urls(entry.peer_urls)
-            slot = decision.find_member_by_peer_urls(reply.state.members, self._own_urls)
+            slot = find_member_by_peer_urls(reply.state.members, self._own_urls)
         except LookupFailedError as error:
             slot = None
             reply = replace(reply, lookup_error=str(error))

@@ -6,7 +6,7 @@ from typing import Final
 from rusd.config import Config
 from rusd.maintenance.conditions import Condition
 from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
-from rusd.membership.decision import role_mismatch
+from rusd.membership.rules.any_data import role_mismatch
 from rusd.node.environment import Environment
 from rusd.node.errors import BootstrapError
 from rusd.node.leadership.ranking import TransferReason

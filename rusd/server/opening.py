@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING
 
 from rusd.config import Config
 from rusd.config.machine import retire_machine
-from rusd.membership.decision import force_again_advice
 from rusd.membership.discovery import discover_initial_cluster
 from rusd.membership.local import (
     UNUSABLE,
@@ -31,6 +30,7 @@ from rusd.membership.local import (
 )
 from rusd.membership.machine_recorder import record_start
 from rusd.membership.resolution import record_restart
+from rusd.membership.rules.with_data import force_again_advice
 from rusd.membership.startup import StartupHooks, StartupProcedure
 from rusd.node.environment import Environment
 from rusd.node.errors import RetiredError

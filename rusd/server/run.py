@@ -21,8 +21,8 @@ from rusd.auth.token_provider import parse_auth_token_flag
 from rusd.config import Config, ConfigError
 from rusd.config.machine import LOCK_FILE
 from rusd.maintenance.corruption_check import HashMismatchWithPeersError
-from rusd.membership.decision import Wait
 from rusd.membership.local import RestartRequest, restart_request_for
+from rusd.membership.rules.actions import Wait
 from rusd.membership.startup import StartupHooks
 from rusd.node.environment import REAL_ENVIRONMENT, Environment, configure_grpc
 from rusd.node.error_reporter import advice_fields, is_corruption

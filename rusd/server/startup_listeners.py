@@ -8,7 +8,7 @@ from typing import Final
 from rusd.api.http.health import startup_routes
 from rusd.api.interceptors import RejectedStreamHandler
 from rusd.config import Config
-from rusd.membership.decision import Wait
+from rusd.membership.rules.actions import Wait
 from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import standard_logger
 from rusd.runtime.sd_notify import notify_wait

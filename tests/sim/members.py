@@ -21,8 +21,8 @@ from rusd.client.errors import StatusError
 from rusd.extensions.archive.limits import ARCHIVE_LIMITS, ArchiveLimits
 from rusd.extensions.audit.writer import AuditWriter
 from rusd.extensions.standby.context import SEED_LIMITS, SeedLimits
-from rusd.membership.decision import Wait
 from rusd.membership.local import RestartRequest, restart_request_for
+from rusd.membership.rules.actions import Wait
 from rusd.membership.startup import StartupHooks
 from rusd.mvcc.store.limits import KEYSPACE_LIMITS, KeyspaceLimits
 from rusd.node.environment import Environment, JoinableThread

@@ -11,10 +11,11 @@ from google.protobuf.message import Message
 
 from rusd.config import ConfigError, load
 from rusd.membership import decision
-from rusd.membership.decision import (
+from rusd.membership.local import DataDirState, DataSummary, Force, LocalState
+from rusd.membership.probe import HistoryComparison, ProbeOutcome, ProbeResult
+from rusd.membership.rules.actions import (
     AddMember,
     Bootstrap,
-    Facts,
     Join,
     Reclassify,
     Refuse,
@@ -22,10 +23,11 @@ from rusd.membership.decision import (
     Rejoin,
     Resume,
     Retire,
+    StartupAction,
     Wait,
 )
-from rusd.membership.local import DataDirState, DataSummary, Force, LocalState
-from rusd.membership.probe import HistoryComparison, ProbeOutcome, ProbeResult
+from rusd.membership.rules.facts import Facts, own_peer_urls
+from rusd.membership.rules.slots import find_member_by_peer_urls
 from rusd.node.identity import MemberIdentity, bootstrap_identity
 from rusd.pb import membership_pb2 as pb
 from rusd.pb.machine_pb2 import MachineRecord
@@ -92,7 +94,7 @@ def running_peer(
         ProbeOutcome.RESPONDED,
         pb.ProcessState(phase=pb.RUNNING, members=members, **{"cluster_id": CLUSTER_ID, **state}),
         comparison,
-        listed_local_member=decision.find_member_by_peer_urls(members, (url(3),)),
+        listed_local_member=find_member_by_peer_urls(members, (url(3),)),
         rejoin_response=None if code is None else pb.RejoinResponse(code=code, members=granted),
     )
 
@@ -181,7 +183,7 @@ class DecisionCase:
     member_id: int = 0
 
 
-def decide_case(row: DecisionCase) -> decision.StartupAction:
+def decide_case(row: DecisionCase) -> StartupAction:
     flags = ["--name=m3", f"--initial-advertise-peer-urls={url(3)}", f"--listen-peer-urls={url(3)}"]
     config = load([*flags, f"--initial-cluster={CLUSTER}", *row.flags], {})
     return decision.decide_startup_action(Facts(row.local, config, row.replies, row.elapsed))
@@ -669,12 +671,12 @@ DECISION_CASES = {
         RESTORED, [running_peer(1, M3_LATE, has_leader=True), unreachable_peer(2)], Resume
     ),
     "restored again": DecisionCase(
-        RESTORED, [running_peer(1), running_peer(2, NONE_STARTED)], decision.Reclassify
+        RESTORED, [running_peer(1), running_peer(2, NONE_STARTED)], Reclassify
     ),
     "restored again, replaced since": DecisionCase(
         RESTORED,
         [running_peer(1, M3_ADDED, has_leader=True), unreachable_peer(2)],
-        decision.Reclassify,
+        Reclassify,
     ),
     "restored, another snapshot": DecisionCase(
         RESTORED,
@@ -835,7 +837,7 @@ DECISION_CASES = {
         SPENT_PAIR, [unreachable_peer(1)], Wait, elapsed=14.0
     ),
     "spent, the only other voter is lost": DecisionCase(
-        SPENT_PAIR, [unreachable_peer(1)], decision.Reclassify
+        SPENT_PAIR, [unreachable_peer(1)], Reclassify
     ),
     "spent without effect, the only other voter is lost": DecisionCase(
         replace(SPENT_PAIR, was_forced=False), [unreachable_peer(1)], Wait
@@ -970,10 +972,10 @@ def test_second_voter_joins_without_a_quorum_beside_a_read_replica() -> None:
 
 def test_own_urls_come_from_the_data_or_else_from_the_flags() -> None:
     flags = ["--name=m1", f"--initial-cluster={CLUSTER}", f"--initial-advertise-peer-urls={url(9)}"]
-    assert decision.own_peer_urls(STALE, load(flags, {})) == (url(3),)
-    assert decision.own_peer_urls(EMPTY, load(flags, {})) == (url(1),)
+    assert own_peer_urls(STALE, load(flags, {})) == (url(3),)
+    assert own_peer_urls(EMPTY, load(flags, {})) == (url(1),)
     for flag in (JOIN, "--name=other"):
-        assert decision.own_peer_urls(EMPTY, load([*flags, flag], {})) == (url(9),)
+        assert own_peer_urls(EMPTY, load([*flags, flag], {})) == (url(9),)
 
 
 if __name__ == "__main__":

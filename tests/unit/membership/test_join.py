@@ -10,9 +10,9 @@ import pytest
 from rusd.client.errors import AUTH_NOT_ENABLED, NOT_FOR_LEARNER, StatusError
 from rusd.client.options import Options
 from rusd.config import ConfigError, load
-from rusd.membership.decision import Join, Refuse, Wait
 from rusd.membership.join import JoinClient
 from rusd.membership.probe import ProbeOutcome, ProbeResult
+from rusd.membership.rules.actions import Join, Refuse, Wait
 from rusd.node.environment import Environment
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.membership_pb2 import AddedKey

@@ -13,8 +13,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from rusd.config import ConfigError, load
-from rusd.membership import decision, startup
-from rusd.membership.decision import Refuse, Wait
+from rusd.membership import startup
 from rusd.membership.join import JoinClient
 from rusd.membership.local import (
     DataDirState,
@@ -27,6 +26,8 @@ from rusd.membership.local import (
 )
 from rusd.membership.probe import MAX_PROBE_TARGETS
 from rusd.membership.resolution import read_pending_resolution, record_restart
+from rusd.membership.rules import any_data
+from rusd.membership.rules.actions import Refuse, Wait
 from rusd.membership.startup import StartupHooks, StartupProcedure
 from rusd.mvcc.store.errors import BackendIOError, CorruptBackendError
 from rusd.node.environment import REAL_ENVIRONMENT
@@ -91,8 +92,8 @@ async def test_failed_lookup_of_a_listed_url_neither_exits_nor_bootstraps(
     monkeypatch: pytest.MonkeyPatch, flag: str, failing_name: str, timeout_s: float
 ) -> None:
     """The cluster lists names where the flags have addresses. m2 is running, and m3 is empty."""
-    monkeypatch.setattr("rusd.membership.decision._MEMBER_ADD_LAG_S", 0)
-    monkeypatch.setattr(decision, "NAME_TIMEOUT_S", timeout_s)
+    monkeypatch.setattr("rusd.membership.rules.without_data._MEMBER_ADD_LAG_S", 0)
+    monkeypatch.setattr(any_data, "NAME_TIMEOUT_S", timeout_s)
     numbers = (1, 2, 3)
     initial = ",".join(f"m{n}=http://10.0.0.{n}:1" for n in numbers)
     flags = ("--name=m1", "--initial-advertise-peer-urls=http://10.0.0.1:1", "--auto-rejoin=false")
@@ -126,7 +127,7 @@ async def test_failed_lookup_of_a_listed_url_neither_exits_nor_bootstraps(
 
 
 async def test_name_that_never_resolves_only_delays_a_join(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(decision, "NAME_TIMEOUT_S", 0)
+    monkeypatch.setattr(any_data, "NAME_TIMEOUT_S", 0)
     add_member = AsyncMock(return_value=Refuse("it has requested to be added"))
     monkeypatch.setattr(JoinClient, "add_member", add_member)
     config = load(["--join=http://127.0.0.2:2380"], {})
@@ -143,7 +144,7 @@ async def test_name_that_never_resolves_only_delays_a_join(monkeypatch: pytest.M
             Logger(outputs=()),
             new_key_ring(),
         ).run()
-    monkeypatch.setattr(decision, "NAME_TIMEOUT_S", 3600)
+    monkeypatch.setattr(any_data, "NAME_TIMEOUT_S", 3600)
     with fake_dns(), pytest.raises(AssertionError):  # from `on_wait`
         await StartupProcedure(
             cases.EMPTY, config, environment, hooks, Logger(outputs=()), new_key_ring()

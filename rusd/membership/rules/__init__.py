@@ -1,0 +1,1 @@
+"""The rules of the startup decision. `rusd.membership.decision` lists them in order."""
