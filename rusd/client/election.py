@@ -59,31 +59,51 @@ class AsyncElection:
 
         If the leadership may be lost, `work` is cancelled, and this process campaigns again once
         `work` has ended. It also resigns and campaigns again if `work` raises an error of an
-        outage: UnavailableError, OutcomeUnknownError or SessionLostError. When `work` returns or
-        raises anything else, it resigns and passes that on.
+        outage: UnavailableError, OutcomeUnknownError or SessionLostError, or a group of only those,
+        as from a TaskGroup. When `work` returns or raises anything else, it resigns and passes that
+        on.
 
         Raises:
             SessionLostError: The election's shared `session` was lost or closed.
             ClientClosedError: The client was closed.
         """
+
+        async def lead() -> T:
+            async with self.campaign(value) as leadership:
+                return await _cancel_when_lost(leadership, work)
+
+        caller = asyncio.current_task()
+        assert caller is not None
+        cancellations = caller.cancelling()
         failures = 0
         while True:
             try:
-                async with self.campaign(value) as leadership:
-                    return await _cancel_when_lost(leadership, work)
-            except ClientError as error:
+                # Before Python 3.13, a TaskGroup that fails leaves its task marked as cancelled.
+                # With a task for each term, only the application's cancellations mark the caller.
+                return await asyncio.create_task(lead())
+            except (ClientError, ExceptionGroup) as error:
+                # An error during the cleanup of `work` replaces the CancelledError.
+                if caller.cancelling() > cancellations and self._is_outage(error):
+                    raise asyncio.CancelledError from error
                 failures += 1
                 await self._recover(error, failures)
 
-    async def _recover(self, error: ClientError, failures: int) -> None:
+    def _is_outage(self, error: Exception) -> bool:
+        if isinstance(error, ExceptionGroup):
+            return all(map(self._is_outage, error.exceptions))
+        return isinstance(error, _OUTAGE_ERRORS) or (
+            isinstance(error, ClientError) and self._store._transport.is_temporary(error)
+        )
+
+    async def _recover(self, error: Exception, failures: int) -> None:
         """Waits before the next campaign of `run`, or raises if there can be none."""
         transport = self._store._transport
-        if not (isinstance(error, _OUTAGE_ERRORS) or transport.is_temporary(error)):
+        if not self._is_outage(error):
             raise error
         transport.check_open()
         if self._session is not None:
             self._session.check()
-        log.warning("campaigning again in the election %r: %s", self._name, error)
+        log.warning("campaigning again in the election %r: %r", self._name, error)
         await transport.back_off(failures)
 
     async def leader(self, *, timeout: float | None = None) -> KeyValue | None:
@@ -107,7 +127,6 @@ async def _cancel_when_lost(
     leadership: AsyncLeadership, work: Callable[[AsyncLeadership], Awaitable[T]]
 ) -> T:
     """Awaits `work` in the caller's task. Raises LockLostError if it had to be cancelled."""
-    # `asyncio.timeout` tells its own cancellation from that of the application.
     scope = asyncio.timeout(None)
     is_running = True
 
@@ -124,7 +143,8 @@ async def _cancel_when_lost(
             finally:
                 is_running = False
                 watcher.cancel()
-    except TimeoutError:
+    except (TimeoutError, asyncio.CancelledError):
+        # After a TaskGroup has failed in `work`, the scope may not recognize its own cancellation.
         if scope.expired():
             raise leadership._lost_error() from None
         raise

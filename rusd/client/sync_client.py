@@ -336,8 +336,9 @@ class Election(_BlockingWrapper[AsyncElection]):
         A thread cannot be cancelled, so `work` must stop by itself when the leadership may be lost:
         sleep with `leadership.wait_lost(seconds)`, or call `leadership.check()` between steps. This
         process then campaigns again. It also resigns and campaigns again if `work` raises an error
-        of an outage: UnavailableError, OutcomeUnknownError or SessionLostError. When `work` returns
-        as the leader or raises anything else, it resigns and passes that on.
+        of an outage: UnavailableError, OutcomeUnknownError or SessionLostError, or a group of only
+        those. When `work` returns as the leader or raises anything else, it resigns and passes that
+        on.
 
         Raises:
             SessionLostError: The election's shared `session` was lost or closed.
@@ -348,7 +349,7 @@ class Election(_BlockingWrapper[AsyncElection]):
             try:
                 with self.campaign(value) as leadership:
                     return work(leadership)
-            except ClientError as error:
+            except (ClientError, ExceptionGroup) as error:
                 failures += 1
                 run_isolated(partial(self._core._recover, error, failures))
 

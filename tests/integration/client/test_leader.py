@@ -83,3 +83,64 @@ def test_blocking_work_runs_again_until_its_session_is_closed(member, namespace)
             db.election("e", session=session).run("me", work)
         assert len(set(tokens)) == 3
         assert db.election("e", LONG_TTL).run("me", lambda _: "result") == "result"
+
+
+def test_work_with_a_task_group_runs_again_after_an_outage_and_a_loss(rusd_shared_server, loop):
+    async def main():
+        async with rusd_shared_server.async_client(timeout=WAIT_S) as db:
+            terms = []
+
+            async def fail():
+                raise UnavailableError("an outage")
+
+            async def run_group(function):
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(function())
+
+            async def work(leadership):
+                terms.append(leadership.token)
+                if len(terms) == 1:
+                    await run_group(lambda: run_group(fail))
+                elif len(terms) == 2:
+                    with pytest.raises(ExceptionGroup):
+                        await run_group(fail)
+                    await db.delete(leadership.key)
+                    await asyncio.sleep(WAIT_S)
+                raise ExceptionGroup("a bug", [UnavailableError("an outage"), KeyError()])
+
+            with pytest.raises(ExceptionGroup, match="a bug"):
+                await db.election("e", LONG_TTL).run("me", work)
+            assert (len(terms), asyncio.current_task().cancelling()) == (3, 0)
+
+    loop.call(main)
+
+
+def test_cancelled_run_ends_although_the_cleanup_fails_in_an_outage(rusd_shared_server, loop):
+    async def main():
+        async with rusd_shared_server.async_client(timeout=WAIT_S) as db:
+
+            async def work(_leadership):
+                assert not running.cancelling(), "it has campaigned again"
+                running.cancel()
+                try:
+                    await asyncio.sleep(WAIT_S)
+                finally:
+                    raise UnavailableError("an outage")
+
+            running = asyncio.create_task(db.election("e", LONG_TTL).run("me", work))
+            with pytest.raises(asyncio.CancelledError):
+                await running
+
+    loop.call(main)
+
+
+def test_blocking_work_runs_again_after_a_group_of_outage_errors(member, namespace):
+    errors = [KeyError(), UnavailableError("an outage")]
+
+    def work(_leadership):
+        raise ExceptionGroup("failed", [errors.pop()])
+
+    client = Client(member.endpoint, namespace=namespace, timeout=WAIT_S)
+    with client as db, pytest.raises(ExceptionGroup):
+        db.election("e", LONG_TTL).run("me", work)
+    assert not errors
