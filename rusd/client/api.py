@@ -70,7 +70,7 @@ from rusd.client.sync_client import (
     Watch,
 )
 from rusd.client.watch import AsyncWatch
-from rusd.client.work_queue import AsyncQueue
+from rusd.client.work_queue import AsyncQueue, DeadLetter
 
 __all__ = [
     "Alarm",
@@ -105,6 +105,7 @@ __all__ = [
     "Cluster",
     "CompactedError",
     "Compare",
+    "DeadLetter",
     "Delete",
     "DeleteResult",
     "DoubleBarrier",

@@ -7,22 +7,32 @@ Only the holder of the queue's lock looks for an item and watches the queue. Tha
 from being woken together and from colliding. Safety does not depend on the lock.
 """
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
+from typing import Final
 
 from rusd.client.clock import monotonic
+from rusd.client.codec import to_bytes
 from rusd.client.errors import ClientError
 from rusd.client.hold import AsyncHold
 from rusd.client.key_guard import KeyGuard
 from rusd.client.lock import AsyncLock
-from rusd.client.operations import Compare, Delete, Get, Operation, Put, Txn
-from rusd.client.queue_keys import QueueKeys, item_id_of, public_id
+from rusd.client.operations import Compare, Delete, Get, NamespacedTxn, Operation, Put, Txn
+from rusd.client.queue_keys import QueueKeys, check_delay, item_id_of, public_id
 from rusd.client.queue_search import ItemSearch, Window
 from rusd.client.results import KeyValue, TxnResult
 from rusd.client.session import AsyncSession, SessionShare
 from rusd.client.store import Store
 from rusd.client.waiting import wait_for_change
+
+_MIN_DISCARDS: Final = 8
+"""How many exhausted items and stale markers a claim clears away even if its timeout has passed.
+
+With none, a claim that does not wait would miss an item behind a single one of them.
+"""
+_EXHAUSTED_REASON: Final = "it has reached max_deliveries"
+_ABANDONED_REASON: Final = "it has reached max_deliveries without being acknowledged or retried"
 
 
 class AsyncClaim(AsyncHold):
@@ -42,13 +52,16 @@ class AsyncClaim(AsyncHold):
         session: AsyncSession | None,
         window: Window,
         max_deliveries: int | None,
+        id_at_end: Callable[[bytes, float], Awaitable[bytes]],
     ) -> None:
         super().__init__(store, keys.owners[:-1], ttl, timeout, session)
         self._window = window
         self._keys = keys
         self._max_deliveries = max_deliveries
+        self._id_at_end = id_at_end
         self._item_value = b""
         self._deliveries = 0
+        self._discards = 0
 
     @property
     def id(self) -> str:
@@ -82,32 +95,63 @@ class AsyncClaim(AsyncHold):
             OutcomeUnknownError: Either all of this has happened, or none of it. In the second case,
                 the item is delivered again after the claim is released.
         """
-        success = tuple(success)
-        item_id = self._own_item().value
-        removals = [Delete(each + item_id) for each in (self._keys.items, self._keys.taken)]
+        success = [self._allow_return(each) for each in success]
+        removals = self._keys.remove(self._own_item().value)
         result = await self._finish(compare, [*success, *removals], timeout)
         return replace(result, results=result.results[: len(success)])
 
-    async def retry(self, delay: float = 0, *, timeout: float | None = None) -> bool:
-        """Ends the claim, and delivers the item again after `delay` seconds. Other items are
-        delivered in the meantime.
+    def _allow_return(self, operation: Operation) -> Operation:
+        """Lets a `prepare_put` send this dead letter back to its queue under its own ID.
+
+        That queue may still remember the ID. The put would then add nothing, while the `ack`
+        removes the only copy of the item.
+        """
+        origin = self._keys.origin
+        if origin is None or not isinstance(operation, Txn):
+            return operation
+        if not isinstance(operation, NamespacedTxn):
+            return Txn(
+                operation.compare,
+                [self._allow_return(each) for each in operation.success],
+                [self._allow_return(each) for each in operation.failure],
+            )
+        own_id = self._store._codec.key(origin.ids + self.id.encode())
+        guarded = [operation.namespace + to_bytes(each.key) for each in operation.compare]
+        return replace(operation, compare=()) if guarded == [own_id] else operation
+
+    async def retry(
+        self, delay: float = 0, *, reason: str = "", timeout: float | None = None
+    ) -> bool:
+        """Ends the claim, and moves the item behind all others of its priority. It is delivered
+        again after at least `delay` seconds.
 
         Returns False if the item has reached the queue's `max_deliveries`, and was set aside
-        instead. The errors are those of `ack`.
+        instead, with `reason`. The errors are those of `ack`.
         """
+        keys = self._keys
         item_id = self._own_item().value
-        marker = self._keys.marker(item_id, delay, self._deliveries)
+        check_delay(delay)
         if self._is_exhausted(self._deliveries):
-            await self.set_aside(timeout=timeout)
+            await self.set_aside(reason=reason or _EXHAUSTED_REASON, timeout=timeout)
             return False
-        await self._finish((), [Delete(self._keys.taken + item_id), marker], timeout)
+        self.check()
+        deadline = self._store._transport.deadline(timeout)
+        new_id = await self._id_at_end(item_id, deadline)
+        writes: list[Operation] = [
+            Delete(keys.items + item_id),
+            Delete(keys.taken + item_id),
+            Put(keys.items + new_id, self._item_value),
+            keys.marker(new_id, delay, self._deliveries),
+        ]
+        await self._finish((), writes, deadline - monotonic())
         return True
 
-    async def set_aside(self, *, timeout: float | None = None) -> None:
-        """Ends the claim, and moves the item to the queue's `dead_letters`. The errors are those of
-        `ack`.
+    async def set_aside(self, *, reason: str = "", timeout: float | None = None) -> None:
+        """Ends the claim, and moves the item to the queue's `dead_letters`, which keep the first
+        1,000 characters of `reason`. The errors are those of `ack`.
         """
-        writes = self._keys.set_aside(self._own_item().value, self._item_value)
+        item_id = self._own_item().value
+        writes = self._keys.set_aside(item_id, self._item_value, self._deliveries, reason)
         await self._finish((), writes, timeout)
 
     async def _finish(
@@ -142,11 +186,12 @@ class AsyncClaim(AsyncHold):
         search = ItemSearch(keys, self._window, partial(self._run_idempotent, session))
         # The `owners`, `ready` and `scheduled` keys are adjacent, so that one watch covers all.
         changes = [Get(keys.owners, end=keys.taken)]
+        self._discards = 0
         try:
             # A consumer whose turn has not come by its deadline still tries without it. Otherwise
             # it would report an empty queue only because another consumer was ahead of it.
             await turn._acquire(max(deadline - monotonic(), 0), is_block=False)
-            while True:
+            while self._discards < _MIN_DISCARDS or monotonic() < deadline:
                 marker, revision = await search.next_marker()
                 if marker is None:
                     if monotonic() >= deadline:
@@ -155,8 +200,10 @@ class AsyncClaim(AsyncHold):
                     await wait_for_change(store, session, changes, revision, min(due, deadline))
                 elif self._is_exhausted(keys.deliveries(marker)):
                     await self._set_aside_unclaimed(session, marker)
+                    self._discards += 1
                 elif owner := await self._take(session, marker, turn):
                     return owner
+            return None
         finally:
             if turn._acquisition is not None:
                 await turn._release(turn._acquisition)
@@ -188,7 +235,12 @@ class AsyncClaim(AsyncHold):
         item_id = item_id_of(marker.key)
         read = Txn(success=[Get(self._keys.items + item_id)])
         (found,) = (await self._run_idempotent(session, read)).gets
-        writes = [each for item in found for each in self._keys.set_aside(item_id, item.value)]
+        deliveries = self._keys.deliveries(marker)
+        writes = [
+            each
+            for item in found
+            for each in self._keys.set_aside(item_id, item.value, deliveries, _ABANDONED_REASON)
+        ]
         await self._run_idempotent(session, self._if_available(marker, writes))
 
     async def _take(
@@ -212,8 +264,10 @@ class AsyncClaim(AsyncHold):
             writes.append(Delete(turn.key))
         # Both branches read the owner key, because an earlier attempt may have created it.
         txn = self._if_available(marker, writes, [Get(key), Get(item_key)])
-        owners, items = (await self._write_key(session, key, txn, session.ttl)).gets
+        result = await self._write_key(session, key, txn, session.ttl)
+        owners, items = result.gets
         if not owners:
+            self._discards += any(any(drop_stale.deletes) for drop_stale in result.txns)
             return None
         if not items:
             raise ClientError(f"the queue's key {item_key!r} was deleted by hand")

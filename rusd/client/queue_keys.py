@@ -10,12 +10,15 @@ The queue `<name>` has these keys:
     <name>/.line/<key>              A lock, at which the consumers wait for their turn.
     <name>/.ids/<the caller's ID>   Keeps a `put` from being repeated, until its lease expires.
     <name>/.dead/...                The queue of the items that were set aside.
+    <name>/.dead/.causes/<unique>   An item's number of deliveries, and why it was set aside.
 
 A marker's value is the number of deliveries so far. A consumer of rusd 0.3 leaves that value empty,
 and its claim is `<name>/.owners/<key>`.
 
 An ID is `<priority>-<sequence number>-<unique part>`, so that key order is the order of delivery.
-It ends with a dot and the caller's ID in hexadecimal, if there is one.
+It ends with a dot and the caller's ID in hexadecimal, if there is one. An item moves to
+the end of the queue by getting a new ID, in which the ID that callers know takes that last place.
+Consumers of every release understand such an item. The unique part never changes.
 """
 
 import secrets
@@ -27,14 +30,17 @@ from rusd.client.operations import Delete, Operation, Put
 from rusd.client.results import KeyValue
 
 _MAX_DELAY_S: Final = 1e12
+_MAX_REASON_CHARACTERS: Final = 1000
 _item_numbers: Final = count()
 
 
 class QueueKeys:
     """The prefixes of one queue's keys."""
 
-    def __init__(self, name: bytes) -> None:
+    def __init__(self, name: bytes, origin: "QueueKeys | None" = None) -> None:
         self.name = name
+        self.origin = origin
+        """The queue whose dead letters this one holds, if any."""
         self.items = name + b"/.items/"
         self.scheduled = name + b"/.scheduled/"
         self.ready = name + b"/.ready/"
@@ -43,15 +49,15 @@ class QueueKeys:
         self.owners_by_item = self.owners + b"~"
         self.line = name + b"/.line"
         self.ids = name + b"/.ids/"
+        self.causes = name + b"/.causes/"
 
     def dead_letters(self) -> "QueueKeys":
         """Returns the keys of the queue for the items that this one sets aside."""
-        return QueueKeys(self.name + b"/.dead")
+        return QueueKeys(self.name + b"/.dead", self)
 
     def marker(self, item_id: bytes, delay: float, deliveries: int = 0) -> Put:
         """Returns the write that makes an item available after `delay` seconds."""
-        if not 0 <= delay <= _MAX_DELAY_S:
-            raise ValueError("delay must be a finite number of seconds, and not negative")
+        check_delay(delay)
         prefix = self.scheduled_at(wall_time() + delay + 0.001) + b"/" if delay else self.ready
         return Put(prefix + item_id, b"%d" % deliveries if deliveries else b"")
 
@@ -63,12 +69,28 @@ class QueueKeys:
         """Returns the Unix time from which the item of a `scheduled` marker counts as due."""
         return (int(marker.key.removeprefix(self.scheduled).partition(b"/")[0]) + 1) / 1000
 
-    def set_aside(self, item_id: bytes, value: bytes) -> list[Operation]:
+    def cause(self, item_id: bytes) -> bytes:
+        """Returns the key that says why an item is among these dead letters."""
+        return self.causes + _unique_part(item_id)
+
+    def remove(self, item_id: bytes) -> list[Operation]:
+        """Returns the writes that remove an item, except for a `ready` marker."""
+        keys = [self.items + item_id, self.taken + item_id]
+        if self.origin is not None:
+            keys.append(self.cause(item_id))
+        return [Delete(each) for each in keys]
+
+    def set_aside(
+        self, item_id: bytes, value: bytes, deliveries: int, reason: str
+    ) -> list[Operation]:
         """Returns the writes that move an item to the dead letters."""
         dead = self.dead_letters()
+        cause = f"{deliveries} {reason[:_MAX_REASON_CHARACTERS]}"
         return [
-            *(Delete(each + item_id) for each in (self.items, self.ready, self.taken)),
+            *self.remove(item_id),
+            Delete(self.ready + item_id),
             Put(dead.items + item_id, value),
+            Put(dead.cause(item_id), cause.encode(errors="backslashreplace")),
             dead.marker(item_id, 0),
         ]
 
@@ -78,11 +100,32 @@ class QueueKeys:
         return max(int(marker.value or 0), claims)
 
 
+def check_delay(delay: float) -> None:
+    """Raises ValueError unless a marker can hold a delay of so many seconds."""
+    if not 0 <= delay <= _MAX_DELAY_S:
+        raise ValueError("delay must be a finite number of seconds, and not negative")
+
+
 def new_item_id(priority: int, sequence: int, given_id: str | None) -> bytes:
     """Returns a unique ID. With equal arguments, those of one process sort by their age."""
     unique = f"{next(_item_numbers) % (1 << 32):08x}{secrets.token_hex(8)}"
     given = "" if given_id is None else f".{given_id.encode().hex()}"
     return f"{priority:03}-{sequence:016x}-{unique}{given}".encode()
+
+
+def moved_item_id(item_id: bytes, sequence: int) -> bytes:
+    """Returns an item's ID at another place in the queue, with the same priority and public ID."""
+    given = public_id(item_id).encode().hex().encode()
+    return b"%03d-%016x-%s.%s" % (priority_of(item_id), sequence, _unique_part(item_id), given)
+
+
+def priority_of(item_id: bytes) -> int:
+    """Returns the priority in an item's ID."""
+    return int(item_id.partition(b"-")[0])
+
+
+def _unique_part(item_id: bytes) -> bytes:
+    return item_id.partition(b".")[0].rpartition(b"-")[2]
 
 
 def item_id_of(key: bytes) -> bytes:

@@ -19,6 +19,11 @@ _WINDOW_REVISIONS: Final = 1000
 _MAX_LISTED_CLAIMS: Final = 8
 """The number of claims at which listing them costs no more than halving their range again."""
 _DUE_ITEMS_PER_TXN: Final = 16
+_MAX_DUE_TXNS: Final = 8
+"""How many batches of due items a search makes ready before it settles for the first ready item.
+
+The rest is left to later claims, so that the cost of one does not grow with the backlog.
+"""
 _AFTER_ALL_IDS: Final = b"\xff"
 
 
@@ -56,6 +61,7 @@ class ItemSearch:
         self._keys = keys
         self._window = window
         self._run = run
+        self._due_txns = 0
 
     async def _read(self, *gets: Get) -> tuple[RangeResult, ...]:
         return (await self._run(Txn(success=gets))).gets
@@ -71,7 +77,8 @@ class ItemSearch:
                 Get(keys.ready, prefix=end is None, end=end, limit=1),
                 Get(keys.scheduled, end=keys.scheduled_at(wall_time()), limit=_DUE_ITEMS_PER_TXN),
             )
-            if due:
+            if due and (self._due_txns < _MAX_DUE_TXNS or (end is None and not ready)):
+                self._due_txns += 1
                 await self._make_ready(due)
                 continue
             if taken.count != owners.count and (marker := await self._find_given_up(taken.count)):

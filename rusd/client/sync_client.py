@@ -405,10 +405,12 @@ class Queue(_BlockingWrapper[AsyncQueue]):
     prepare_put = _wrap_coroutine(AsyncQueue.prepare_put)
     claim = _wrap_method(AsyncQueue.claim, Claim)
     size = _wrap_coroutine(AsyncQueue.size)
+    list_dead_letters = _wrap_coroutine(AsyncQueue.list_dead_letters)
+    requeue_dead_letters = _wrap_coroutine(AsyncQueue.requeue_dead_letters)
 
     @property
     def dead_letters(self) -> "Queue":
-        """The queue of the items that were set aside. They keep their IDs and their order."""
+        """The queue of the items that were set aside. They keep their IDs and priorities."""
         return Queue(self._core.dead_letters)
 
 

@@ -3,15 +3,24 @@
 This module adds the items, `claim.py` takes them, and `queue_keys.py` describes the keys.
 """
 
-from dataclasses import replace
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Final
 
 from rusd.client.claim import AsyncClaim
 from rusd.client.clock import monotonic, wall_time
 from rusd.client.codec import to_bytes
-from rusd.client.operations import Compare, Data, Get, NamespacedTxn, Put, Txn
-from rusd.client.queue_keys import QueueKeys, new_item_id, public_id, sequence_of
+from rusd.client.operations import Compare, Data, Delete, Get, NamespacedTxn, Operation, Put, Txn
+from rusd.client.queue_keys import (
+    QueueKeys,
+    item_id_of,
+    moved_item_id,
+    new_item_id,
+    priority_of,
+    public_id,
+    sequence_of,
+)
 from rusd.client.queue_search import Window
 from rusd.client.session import AsyncSession
 from rusd.client.store import Store, checked_ttl
@@ -23,6 +32,23 @@ _ID_LEASES_PER_TTL: Final = 360
 A lease for each ID would be costly. So would one for all: they would expire in one revision, and
 with authentication each put would check the permissions of all of them.
 """
+_DEAD_LETTERS_PER_READ: Final = 32
+
+
+@dataclass(frozen=True, slots=True)
+class DeadLetter:
+    """An item that a queue has set aside.
+
+    Attributes:
+        id: The item's ID, which `put` returned.
+        reason: Why it was set aside. It is empty if rusd 0.4 or earlier did that.
+        deliveries: How often it had been claimed by then. It is 0 in the same case.
+    """
+
+    id: str
+    value: bytes
+    reason: str
+    deliveries: int
 
 
 class AsyncQueue:
@@ -51,7 +77,7 @@ class AsyncQueue:
 
     @cached_property
     def dead_letters(self) -> "AsyncQueue":
-        """The queue of the items that were set aside. They keep their IDs and their order."""
+        """The queue of the items that were set aside. They keep their IDs and priorities."""
         return AsyncQueue(self._store, self._keys.dead_letters(), self._ttl, self._session, None)
 
     async def put(
@@ -143,6 +169,10 @@ class AsyncQueue:
         self._last_sequences[priority] = sequence - 1
         return sequence
 
+    async def _id_at_end(self, item_id: bytes, deadline: float) -> bytes:
+        """Returns the ID that puts an item behind all others of its priority."""
+        return moved_item_id(item_id, await self._next_sequence(priority_of(item_id), deadline))
+
     async def _lease_for_ids(self, ttl: int, deadline: float) -> int:
         period = wall_time() * _ID_LEASES_PER_TTL // ttl
         name = b"%s%d" % (self._store._codec.key(self._keys.ids), period)
@@ -160,6 +190,7 @@ class AsyncQueue:
             self._session,
             self._window,
             self._max_deliveries,
+            self._id_at_end,
         )
 
     async def size(self, *, timeout: float | None = None) -> int:
@@ -168,3 +199,59 @@ class AsyncQueue:
         """
         found = await self._store.get_prefix(self._keys.items, count_only=True, timeout=timeout)
         return found.count
+
+    async def list_dead_letters(
+        self, *, limit: int = 0, timeout: float | None = None
+    ) -> list[DeadLetter]:
+        """Returns the first `limit` dead letters, by default all, without claiming them. They are
+        read at one revision, and `timeout` applies to each request.
+        """
+        store = self._store
+        dead = self._keys.dead_letters()
+        letters: list[DeadLetter] = []
+        get = Get(dead.items, prefix=True, limit=_DEAD_LETTERS_PER_READ)
+        revision = 0
+        async for page in store._read_pages(get, timeout):
+            revision = revision or page.revision
+            ids = [item_id_of(each.key) for each in page]
+            reads = [Get(dead.cause(each), revision=revision) for each in ids]
+            causes = (await store.txn(success=reads, timeout=timeout)).gets
+            for item_id, item, found in zip(ids, page, causes, strict=True):
+                count, _, reason = (found.items[0].value.decode() if found else "0").partition(" ")
+                letters.append(DeadLetter(public_id(item_id), item.value, reason, int(count)))
+                if len(letters) == limit:
+                    return letters
+        return letters
+
+    async def requeue_dead_letters(
+        self, ids: str | Iterable[str] | None = None, *, timeout: float | None = None
+    ) -> int:
+        """Sends the dead letters with these `ids`, by default all, back to the end of this queue,
+        and returns their number. Those that are claimed stay where they are.
+
+        They keep their IDs and priorities, and their deliveries count from 0 again. Each moves in a
+        transaction of its own, to which `timeout` applies, so repeat the call after an error.
+        """
+        store = self._store
+        keys = self._keys
+        dead = keys.dead_letters()
+        wanted = None if ids is None else {ids} if isinstance(ids, str) else set(ids)
+        moved = 0
+        async for item in store.scan(dead.items, page_size=_DEAD_LETTERS_PER_READ, timeout=timeout):
+            item_id = item_id_of(item.key)
+            if wanted is not None and public_id(item_id) not in wanted:
+                continue
+            deadline = store._transport.deadline(timeout)
+            new_id = await self._id_at_end(item_id, deadline)
+            # Safety: a dead letter that somebody else has sent back, acknowledged or claimed since
+            # it was read would otherwise be worked on twice.
+            owners = dead.owners_by_item + item_id + b"/"
+            guards = [Compare.exists(item.key), replace(Compare.missing(owners), prefix=True)]
+            writes: list[Operation] = [
+                *dead.remove(item_id),
+                Delete(dead.ready + item_id),
+                Put(keys.items + new_id, item.value),
+                keys.marker(new_id, 0),
+            ]
+            moved += bool(await store.txn(guards, writes, timeout=deadline - monotonic()))
+        return moved

@@ -5,8 +5,9 @@ from typing import Any
 
 import pytest
 
-from rusd.client import Client, Compare, Get, LockLostError, Put, queue_keys, queue_search
+from rusd.client import Client, Compare, Get, LockLostError, Put, Txn, queue_keys, queue_search
 from rusd.client.key_guard import KeyGuard
+from rusd.client.work_queue import AsyncQueue
 from tests.integration.client.conftest import LONG_TTL, WAIT_S, ClientFactory
 from tests.support.members import wait_for
 from tests.support.proxy import FaultProxy
@@ -330,3 +331,143 @@ def test_given_up_items_are_found_among_many_claims_of_both_layouts(db):
     claims[20].release()
     assert claims[20].acquire(blocking=False)
     assert (claims[20].id, is_idle(queue)) == (ids[20], True)
+
+
+@pytest.mark.parametrize("delay", [0, 1])
+@pytest.mark.parametrize("given_id", [None, "a.b-c/é"])
+def test_retried_item_goes_behind_the_others_of_its_priority(db, wall_clock, delay, given_id):
+    queue = db.queue("q", session=db.session(LONG_TTL))
+    queue.put("low priority", priority=101)
+    failing = queue.put("failing", id=given_id)
+    for deliveries in 1, 2, 3:
+        queue.put("healthy")
+        with queue.claim(timeout=WAIT_S) as claim:
+            assert (claim.id, claim.value, claim.deliveries) == (failing, b"failing", deliveries)
+            assert claim.retry(delay)
+        wall_clock[0] += 2
+        assert consume(queue) == b"healthy"
+    assert [consume(queue), consume(queue)] == [b"failing", b"low priority"]
+    assert all(each.key.startswith(b"q/.ids/") for each in db.get_prefix(""))
+
+
+def store_backlog(db, write):
+    """Runs the writes `write(keys, item_id)` for 400 items of the queue "q"."""
+    keys = queue_keys.QueueKeys(b"q")
+    for _ in range(10):
+        ids = [queue_keys.new_item_id(100, 1, None) for _ in range(40)]
+        revision = db.txn(success=[x for each in ids for x in write(keys, each)]).revision
+    return revision
+
+
+def test_claim_leaves_a_backlog_of_due_items_to_later_claims(db, wall_clock):
+    queue = db.queue("q", session=db.session(LONG_TTL))
+    before = store_backlog(db, lambda keys, x: [Put(keys.items + x, x), keys.marker(x, 1)])
+    ids = [each.value for each in db.get_prefix("q/.items/")]
+    wall_clock[0] += 2
+    with queue.claim(timeout=0) as claim:
+        assert claim.ack().revision - before < 16
+    assert [claim.value, *(consume(queue) for _ in range(4))] == ids[:5]
+    assert (db.get_prefix("q/.scheduled/").count, queue.size()) == (0, 395)
+
+
+@pytest.mark.parametrize("has_items", [True, False], ids=["exhausted", "stale markers"])
+def test_claim_keeps_its_timeout_behind_items_that_cannot_be_delivered(db, has_items):
+    queue = db.queue("q", session=db.session(LONG_TTL), max_deliveries=1)
+    before = store_backlog(
+        db, lambda keys, x: [keys.marker(x, 0, 1), *[Put(keys.items + x, "")] * has_items]
+    )
+    queue.put("urgent", priority=0)
+    assert consume(queue) == b"urgent"
+    assert is_idle(queue)
+    assert db.put("end", "").revision - before < 20
+    db.delete("q/.ready/", end=db.get_prefix("q/.ready/").items[-2].key)
+    queue.put("behind two of them")
+    assert queue.claim().acquire(blocking=False)
+
+
+def test_dead_letters_are_listed_with_their_reasons_and_deliveries(db, monkeypatch):
+    monkeypatch.setattr("rusd.client.work_queue._DEAD_LETTERS_PER_READ", 2)
+    queue = db.queue("q", session=db.session(LONG_TTL), max_deliveries=2)
+    # rusd 0.4 stores a dead letter without a cause.
+    old = "100-0000000000000001-00000000000000ff"
+    db.txn(success=[Put(f"q/.dead/.items/{old}", "old"), Put(f"q/.dead/.ready/{old}", "")])
+    for name in "invalid", "abandoned", "failing":
+        queue.put(name.upper(), id=name)
+    with queue.claim() as claim:
+        claim.set_aside(reason="é " * 1000)
+    for _ in range(2):
+        with queue.claim():
+            pass
+    for attempt in range(2):
+        with queue.claim() as claim:
+            claim.retry(reason=f"error {attempt}")
+    before = db.get_prefix("").items
+    letters = queue.list_dead_letters()
+    assert [(x.id, x.value, x.deliveries, x.reason) for x in letters] == [
+        (old, b"old", 0, ""),
+        ("invalid", b"INVALID", 1, "é " * 500),
+        ("abandoned", b"ABANDONED", 2, letters[2].reason),
+        ("failing", b"FAILING", 2, "error 1"),
+    ]
+    assert "without being acknowledged" in letters[2].reason
+    assert queue.list_dead_letters(limit=3) == letters[:3]
+    assert db.get_prefix("").items == before
+    for _ in range(2):
+        with queue.dead_letters.claim() as claim:
+            claim.retry()
+    assert queue.list_dead_letters() == letters[2:] + letters[:2]
+    for _ in letters:
+        consume(queue.dead_letters)
+    assert queue.list_dead_letters() == []
+    assert not db.get_prefix("q/.dead/")
+
+
+def test_dead_letters_are_sent_back_unless_they_are_claimed(db):
+    queue = db.queue("q", session=db.session(LONG_TTL), max_deliveries=1)
+    ids = [queue.put("", id="a"), queue.put(""), queue.put("", id="ab"), queue.put("", id="d")]
+    for _ in ids:
+        with queue.claim() as claim:
+            assert not claim.retry()
+    waiting = queue.put("")
+    assert (queue.requeue_dead_letters([]), queue.requeue_dead_letters("ab")) == (0, 1)
+    with queue.dead_letters.claim():
+        assert queue.requeue_dead_letters() == 2
+    assert queue.requeue_dead_letters(["a", "unknown"]) == 1
+    for expected in waiting, "ab", ids[1], "d", "a":
+        with queue.claim(timeout=WAIT_S) as claim:
+            assert (claim.id, claim.deliveries) == (expected, 1)
+            claim.ack()
+    assert all(each.key.startswith(b"q/.ids/") for each in db.get_prefix(""))
+
+
+def test_dead_letter_that_is_acknowledged_meanwhile_is_not_sent_back(db, monkeypatch):
+    queue = db.queue("q", LONG_TTL)
+    queue.put("")
+    with queue.claim() as claim:
+        claim.set_aside()
+    id_at_end = AsyncQueue._id_at_end
+
+    async def remove_first(self, item_id, deadline):
+        await self._store.delete("q/.dead/", prefix=True)
+        return await id_at_end(self, item_id, deadline)
+
+    monkeypatch.setattr(AsyncQueue, "_id_at_end", remove_first)
+    assert (queue.requeue_dead_letters(), queue.size()) == (0, 0)
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_ack_of_a_dead_letter_can_put_it_back_under_its_own_id_only(db, is_nested):
+    queue = db.queue("q", LONG_TTL)
+    namesake = db.namespace("other/").queue("q")
+    namesake.put("", id="dead")
+    for name in "dead", "waiting":
+        queue.put(name, id=name)
+    with queue.claim() as claim:
+        claim.set_aside()
+    queue.put("a repeated put", id="dead")
+    with queue.dead_letters.claim() as claim:
+        puts = [queue.prepare_put("back", id=name) for name in ("dead", "waiting")]
+        puts.append(namesake.prepare_put("", id="dead"))
+        assert claim.ack(success=[Txn(success=puts)] if is_nested else puts)
+    assert (queue.size(), queue.dead_letters.size(), namesake.size()) == (2, 0, 1)
+    assert [consume(queue), consume(queue)] == [b"waiting", b"back"]
