@@ -355,6 +355,11 @@ class AttemptRace(Generic[Call]):
         is_write = self._is_write
         self._discard(attempt)
         self._next_attempt_at = monotonic()
+        # A certificate identifies its user anew for each attempt, so no login is needed.
+        by_certificate = not (attempt.token or transport.options.user)
+        if by_certificate and self._retry and status.details in errors.OLD_AUTH_REVISION_ERRORS:
+            self._back_off()
+            return
         if status.details in errors.STALE_TOKEN_ERRORS and method.path != AUTHENTICATE.path:
             self._logins += 1
             if self._logins <= _MAX_LOGINS_PER_CALL and transport.discard_token(attempt.token):
@@ -370,6 +375,9 @@ class AttemptRace(Generic[Call]):
             raise final_error(status, is_write=True) from None
         if not self._retry:
             raise UnavailableError(status.details, status.code) from None
+        self._back_off()
+
+    def _back_off(self) -> None:
         self._failures += 1
         self._next_attempt_at += self._pool.retry_delay_s(self._failures)
 

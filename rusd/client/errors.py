@@ -127,15 +127,18 @@ LEASE_NOT_FOUND: Final = "etcdserver: requested lease not found"
 LEASE_EXISTS: Final = "etcdserver: lease already exists"
 TOO_MANY_OPERATIONS: Final = "etcdserver: too many operations in txn request"
 USER_EMPTY: Final = "etcdserver: user name is empty"
+OLD_AUTH_REVISION_ERRORS: Final = (
+    "etcdserver: revision of auth store is old",
+    "auth: revision in header is old",
+)
+"""A user or a role has changed since the caller was identified. The request was not applied."""
 STALE_TOKEN_ERRORS: Final = (
     "etcdserver: invalid auth token",
-    "etcdserver: revision of auth store is old",
+    *OLD_AUTH_REVISION_ERRORS,
     USER_EMPTY,
     "etcdserver: the login has ended, log in again",
-    # etcd 3.5's Maintenance service reports the first three errors of this tuple with the following
-    # texts instead, which are etcd's internal ones.
+    # etcd 3.5's Maintenance service reports etcd's internal texts, which begin with "auth:".
     "auth: invalid auth token",
-    "auth: revision in header is old",
     "auth: user name is empty",
 )
 """Server error messages after which the client should authenticate again. Retrying is safe, because

@@ -537,16 +537,16 @@ class WatchMultiplexer:
         # error of that read. If the error is transient, reopen the stream and keep the watch.
         if is_transient(StatusError("UNKNOWN", reason)):
             raise StatusError("UNAVAILABLE", reason.rpartition(" desc = ")[2])
+        # A certificate identifies its user anew for each watch, so no login is needed.
+        options = self.transport.options
+        if reason.endswith(errors.OLD_AUTH_REVISION_ERRORS) and not (options.user or options.token):
+            raise StatusError("UNAVAILABLE", "a user or a role changed while a watch was created")
         # A stream keeps the token that it was opened with, so an expired token needs a new login
         # and a new stream. Early etcd 3.5 releases report an expired token as "permission denied".
         may_be_stale = reason.endswith(errors.STALE_TOKEN_ERRORS) or (
             response.created and reason.endswith(errors.PERMISSION_DENIED)
         )
-        if (
-            may_be_stale
-            and self.transport.options.user
-            and subscription.login_attempts < _MAX_LOGINS
-        ):
+        if may_be_stale and options.user and subscription.login_attempts < _MAX_LOGINS:
             subscription.login_attempts += (
                 1 if reason.endswith(errors.STALE_TOKEN_ERRORS) else _MAX_LOGINS
             )

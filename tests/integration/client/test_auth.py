@@ -260,3 +260,20 @@ def test_certificate_is_verified_for_the_name_and_not_its_address(
     files = _tls_options(secure_member, "user-root")
     assert connect("https://localhost", **files).get("k") is None
     assert_rejects(connect("https://other.test", **files), "not other.test")
+
+
+def test_certificate_login_is_not_disturbed_by_changes_of_other_users(
+    root: Client, namespace: str, background
+) -> None:
+    def change_roles() -> None:
+        for _ in range(50):
+            root.auth.add_role(namespace)
+            root.auth.delete_role(namespace)
+
+    changes = background.submit(change_roles)
+    writes = 0
+    while not (writes and changes.done()):
+        root.put("k", "")
+        writes += 1
+    changes.result()
+    assert root.get("k").version == writes

@@ -25,6 +25,7 @@ class ScriptedWatchServer:
     def __init__(self) -> None:
         self.version = "3.7.0"
         self.status_calls = self.progress_requests = 0
+        self.created_watchers = 0
         self.revision = 1000
         """The cluster's revision, which a linearizable read waits for."""
         self._responses: queue.SimpleQueue[rpc.WatchResponse | None] = queue.SimpleQueue()
@@ -60,6 +61,11 @@ class ScriptedWatchServer:
             )
         )
 
+    def cancel(self, watch_id: int, reason: str) -> None:
+        self._responses.put(
+            rpc.WatchResponse(watch_id=watch_id, canceled=True, cancel_reason=reason)
+        )
+
     def _range(self, request: rpc.RangeRequest, context: Any) -> rpc.RangeResponse:
         revision = 100 if request.serializable else self.revision
         if request.revision > revision:
@@ -71,17 +77,21 @@ class ScriptedWatchServer:
         return rpc.StatusResponse(version=self.version)
 
     def _watch(self, requests: Iterator[rpc.WatchRequest], context: Any) -> Iterator[Any]:
+        # The end of an earlier stream must not end this one.
+        responses = self._responses = queue.SimpleQueue()
+
         def read() -> None:
             watchers = 0
             for request in requests:
                 if request.HasField("create_request"):
                     self.send(watchers, 100, created=True)
                     watchers += 1
+                    self.created_watchers += 1
                 self.progress_requests += request.HasField("progress_request")
 
-        context.add_callback(lambda: self._responses.put(None))
+        context.add_callback(lambda: responses.put(None))
         self._threads.submit(read)
-        return iter(self._responses.get, None)
+        return iter(responses.get, None)
 
 
 @pytest.fixture
@@ -168,3 +178,14 @@ def test_rollback_behind_an_unbroken_stream_is_told_apart_from_lag(
     script.revision = 150
     with pytest.raises(RolledBackError):
         watch.poll(WAIT_S / 2)
+
+
+def test_watch_without_a_token_resumes_after_an_old_auth_revision(
+    script: ScriptedWatchServer, client: Client
+) -> None:
+    watch = client.watch("k")
+    reason = "rpc error: code = InvalidArgument desc = etcdserver: revision of auth store is old"
+    script.cancel(0, reason)
+    wait_for(lambda: script.created_watchers == 2, WAIT_S, "a new watcher")
+    script.send(0, 201, 201)
+    assert [event.revision for event in watch.poll(WAIT_S)] == [201]
