@@ -97,14 +97,18 @@ def export(
     "apply",
     "[options] <file>",
     switch("delete", "Also delete the keys under the file's prefix that the file lacks."),
+    switch("overwrite", "Also undo the changes that the cluster has had since the export."),
     *PLAN_FLAGS,
 )
-def apply(session: CommandSession, args: tuple[str, ...], delete: bool, **plan_flags: Any) -> None:
+def apply(
+    session: CommandSession, args: tuple[str, ...], delete: bool, overwrite: bool, **plan_flags: Any
+) -> None:
     """Write the keys of a file from `export` that differ in the cluster; - is standard input.
 
     It lists the keys, and prompts for confirmation. It stops instead of overwriting a key that
-    changes in the meantime. If it is interrupted, a second run writes the rest. The list marks the
-    keys that have changed in the cluster since the export. The file may also be JSON.
+    changes in the meantime. If it is interrupted, a second run writes the rest. If one of the keys
+    has changed in the cluster since the export, it writes nothing without --overwrite. The file may
+    also be JSON.
     """
     if len(args) != 1:
         raise bad_arguments_error("apply command needs one argument as file; - for standard input")
@@ -146,6 +150,15 @@ def apply(session: CommandSession, args: tuple[str, ...], delete: bool, **plan_f
         plan = Plan(stack.enter_context(KeyTable()), changes, _keep_leases, warning)
         if kept:
             click.echo(f"keeping {format_key_count(kept)} that the file lacks (see --delete)")
+        # Safety: the file has the old values of the keys that were not edited too, and nobody reads
+        # the plan of a job.
+        if (conflicts := plan.warning_counts.total()) and not (overwrite or options.dry_run):
+            plan.show(every_key=False, values=options.diff)
+            raise CommandError(
+                "nothing was written, because the file would undo what has happened to "
+                f"{format_key_count(conflicts)} since the export. Export again and repeat your "
+                "edit, or pass --overwrite"
+            )
         count = format_key_count(plan.write_count)
         where = ",".join(session.settings.endpoints)
         carry_out(session, plan, options, f"Write {count} to {where}?")

@@ -69,7 +69,8 @@ def test_operator_works_with_a_context_and_names(
             exported = tmp_path / "export.yaml"
             exported.write_text(run("ctl export /a/ --context=lab").stdout)
             client.delete("/a/key")
-            assert 'In context "lab"' in run(f"ctl apply {exported} --context=lab", "y\n").stdout
+            applied = run(f"ctl apply {exported} --overwrite --context=lab", "y\n")
+            assert 'In context "lab"' in applied.stdout
             assert client.get("/a/key") is not None
 
 

@@ -152,8 +152,28 @@ def test_plan_marks_what_others_have_changed_since_the_export(keys):
     cluster, tree["exported"]["cluster"] = tree["exported"]["cluster"], "1"
     assert marks() == {}
     tree["exported"]["cluster"] = cluster
-    shown = keys.ctl("apply", "-", "--yes", stdin=json.dumps(tree)).stdout
+    shown = keys.ctl("apply", "-", "--yes", "--overwrite", stdin=json.dumps(tree)).stdout
     assert "change   /m/changed (changed since the export)\n... and 10 more to change" in shown
+
+
+@pytest.mark.parametrize("change", ["put /o/open yes", "del /o/open", "put /o/new 1"])
+def test_apply_undoes_a_change_since_the_export_only_on_request(keys, tmp_path, change):
+    keys.ctl("del", "--prefix", "/o/")
+    keys.put({b"/o/open": b"no", b"/o/price": b"1.10"})
+    file = tmp_path / "keys.yaml"
+    file.write_text(keys.ctl("export", "/o/").stdout.replace("1.10", "1.20"))
+    keys.ctl(*change.split())
+    before = keys.values(b"/o/")
+    for confirmation in ["--yes"], []:
+        refused = keys.ctl("apply", file, "--delete", *confirmation, stdin="y\n", status=1)
+        assert "since the export)" in refused.stdout
+        assert "--overwrite" in refused.stderr
+        assert keys.values(b"/o/") == before
+    keys.ctl("apply", file, "--delete", "--yes", "--overwrite")
+    assert keys.values(b"/o/") == {b"/o/open": b"no", b"/o/price": b"1.20"}
+    keys.put({b"/o/kept": b""})
+    file.write_text(file.read_text().replace("keys:\n", "keys:\n  /o/added: a\n"))
+    assert keys.ctl("apply", file, "--yes").stdout.endswith("wrote 1 key\n")
 
 
 @pytest.mark.parametrize("seed", range(2))
@@ -165,7 +185,7 @@ def test_export_and_apply_round_trip_arbitrary_keys(keys, seed):
     keys.ctl("apply", "-", "--dry-run", "--delete", stdin=exported)
     keys.put(arbitrary_values(seed + 100, prefix, 400))
     keys.ctl("del", os.fsdecode(prefix + b"\n"), os.fsdecode(prefix + b"a"))
-    keys.ctl("apply", "-", "--yes", "--delete", stdin=exported)
+    keys.ctl("apply", "-", "--yes", "--delete", "--overwrite", stdin=exported)
     assert keys.values(prefix) == values
     again = keys.ctl("export", os.fsdecode(prefix)).stdout_bytes
     assert again.rpartition(b"\nexported:")[0] == exported.rpartition(b"\nexported:")[0] != b""
