@@ -66,13 +66,12 @@ class _EtcdctlSyntax(click.Command):
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         if isinstance(self, click.Group):
             self.format_commands(ctx, formatter)
-        sections: dict[str, list[tuple[str, str]]] = {"Options": [], "Global options": []}
-        for param in self.get_params(ctx):
-            if isinstance(param, click.Option) and (row := param.get_help_record(ctx)):
-                sections["Global options" if param in GLOBAL_FLAGS else "Options"].append(row)
-        for title, rows in sections.items():
-            with formatter.section(title):
-                formatter.write_dl(rows)
+        own = (param for param in self.get_params(ctx) if param not in GLOBAL_FLAGS)
+        options = (param for param in own if isinstance(param, click.Option))
+        with formatter.section("Options"):
+            formatter.write_dl([row for each in options if (row := each.get_help_record(ctx))])
+        formatter.write_paragraph()
+        formatter.write_text("`rusd ctl options` lists the global options, such as --context.")
 
 
 class CtlCommand(_EtcdctlSyntax):

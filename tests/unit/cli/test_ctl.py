@@ -232,6 +232,14 @@ def test_every_command_has_help() -> None:
     assert walk(ctl, []) > 60
 
 
+def test_help_shows_the_commands_own_options_and_points_to_the_global_ones() -> None:
+    shown = run("get", "--help").output
+    assert "--keys-only" in shown
+    assert "`rusd ctl options`" in shown
+    assert "--dial-timeout" not in shown
+    assert "--dial-timeout" in run("options").output
+
+
 def test_help_command_matches_the_help_flag() -> None:
     assert run("help", "endpoint", "status").output == run("endpoint", "status", "--help").output
     assert run("help").output == run("--help").output
