@@ -179,7 +179,12 @@ def _from_context(name: str, given: ClientOptions) -> dict[str, Any]:
     # This import is deferred, because most clients use no context.
     from rusd.client.contexts import load_context
 
-    return load_context(name).settings_beside(given)
+    values = load_context(name).settings_beside(given)
+    # Safety: an empty user or token must not fall back to the context's certificate, often root's.
+    logins = [given.get(each) for each in ("user", "token") if each in given]
+    if logins and not any(logins) and values.get("cert"):
+        raise ValueError("the user or token is empty: omit it to use the context's certificate")
+    return values
 
 
 def check_scheme(endpoint: str) -> None:
@@ -204,6 +209,11 @@ def resolve_options(endpoints: str | Sequence[str] | None, given: ClientOptions)
             f'Client(["127.0.0.1:2379"]), and see ClientOptions for the other settings'
         )
     given = given.copy()
+    if endpoints is None and given.get("context") is None:
+        # Safety: an empty value, as from an unset shell variable, must not select another cluster.
+        for variable in CONTEXT_VARIABLE, "ETCDCTL_ENDPOINTS":
+            if os.environ.get(variable) == "":
+                raise ValueError(f"{variable} is empty: give it a value, or unset it")
     if (context := given.pop("context", None)) is not None:
         if endpoints is not None:
             raise ValueError("give either endpoints or a context, which has its own")

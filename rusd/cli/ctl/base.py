@@ -18,6 +18,7 @@ from rusd.cli.ctl.global_flags import (
     GLOBAL_FLAGS,
     GlobalFlags,
     given_values,
+    reject_empty_variables,
     unknown_variables,
 )
 from rusd.cli.ctl.session import CommandSession
@@ -125,6 +126,7 @@ class CtlCommand(_EtcdctlSyntax):
     def invoke(self, ctx: click.Context) -> None:
         command_line = _flags_on_command_line(ctx)
         settings = GlobalFlags.from_command_line(command_line)
+        reject_empty_variables(settings, self._flags)
         parent = ctx.parent.command if ctx.parent else None
         # The flags of the parent group, such as `endpoint --cluster`, can also be set through
         # ETCDCTL_* variables.

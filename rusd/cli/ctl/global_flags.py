@@ -83,11 +83,12 @@ _ENDPOINT_FLAG_NAMES: Final = frozenset(("endpoints", "discovery_srv", "endpoint
 """The flags that name a cluster without a context. The last one belongs to `rusd healthcheck`."""
 _CLUSTER_FLAG_NAMES: Final = frozenset((*_CONNECTION_FLAG_NAMES, "password", "auth_jwt_token"))
 """The flags whose ETCDCTL_* variables are meant for one cluster, and never apply to a context."""
-_CLIENT_COMMAND: Final = (
-    r"(?<=`)(etcdctl|rusd (ctl|doctor|status|quota|standby|upgrade|snapshot save|archive status))"
-    r"( [a-z][a-z-]*)*(?=[ `])"
+CERT_COMMANDS: Final = "rusd cert [a-z-]+"
+_CLIENT_COMMANDS: Final = (
+    "etcdctl|rusd (ctl|doctor|status|quota|standby|upgrade|invite|snapshot save|archive status)|"
+    + CERT_COMMANDS
 )
-"""Matches the leading words of a command that takes the global flags, after a backtick."""
+"""Matches the start of a command that takes the global flags."""
 
 WATCH_KEY_VARIABLE: Final = "ETCDCTL_WATCH_KEY"
 WATCH_RANGE_END_VARIABLE: Final = "ETCDCTL_WATCH_RANGE_END"
@@ -166,9 +167,14 @@ class GlobalFlags(NamedTuple):
             return self
         given = {"token" if name == "auth_jwt_token" else name for name in self.on_command_line}
         try:
-            return self._replace(**load_context(self.context).settings_beside(given))
+            values = load_context(self.context).settings_beside(given)
         except ContextError as error:
             raise bad_arguments_error(str(error)) from None
+        # Safety: an empty login must not fall back to the context's certificate, often root's.
+        if given & {"user", "token"} and values.get("cert") and not self.user + self.auth_jwt_token:
+            name = "user" if "user" in given else "auth-jwt-token"
+            raise bad_arguments_error(f"empty string is passed to --{name} option")
+        return self._replace(**values)
 
     def connection_flags(self) -> dict[str, str | bool]:
         """Returns the flags with which another command reaches the same cluster as the same user.
@@ -190,14 +196,19 @@ class GlobalFlags(NamedTuple):
             flags[name.replace("_", "-")] = "false" if value is False else value
         return flags
 
-    def complete_commands(self, text: str) -> str:
-        """Adds the `connection_flags` to each client command between backticks in a member's text.
+    def complete_commands(self, text: str, commands: str = _CLIENT_COMMANDS) -> str:
+        """Adds the `connection_flags` to each client command between backticks in a member's text,
+        unless it has them. `commands` is a regular expression for the start of those commands.
 
         A member does not know how the user reaches it. Pasted without them, its advice would act on
         whatever listens at the default endpoint.
         """
-        flags = self.connection_flags()
-        return re.sub(_CLIENT_COMMAND, lambda match: format_command(match[0], flags=flags), text)
+        flags = format_command("", flags=self.connection_flags())
+        return re.sub(
+            rf"(?<=`)({commands})( [a-z][a-z-]*)*(?=[ `])",
+            lambda match: match[0] + ("" if text.startswith(flags, match.end()) else flags),
+            text,
+        )
 
     def client_options(self) -> Options:
         """Returns the options of a `rusd.client` transport, without user and password."""
@@ -247,6 +258,22 @@ def _choose_context(command_line: Mapping[str, Any]) -> str:
         return "" if variables else current_context_name()
     except OSError as error:
         raise CommandError(f"cannot read the current context: {error}") from None
+
+
+def reject_empty_variables(settings: GlobalFlags, flags: Iterable[CtlFlag]) -> None:
+    """Raises `CommandError` if the variable of one of a command's `flags` is empty, and a value
+    would have chosen the cluster. Other empty variables count as unset, as in etcdctl.
+    """
+    if settings.on_command_line & {"context", *_ENDPOINT_FLAG_NAMES}:
+        return
+    names = {"context", "endpoints"}
+    if settings.context and not os.environ.get(CONTEXT_VARIABLE):
+        names |= _CLUSTER_FLAG_NAMES
+    for variable in (env_variable_name(each.name) for each in flags if each.name in names):
+        # Safety: a script whose own variable is unset must not act on the current context, or on
+        # whatever listens at the default endpoint.
+        if os.environ.get(variable) == "":
+            raise bad_arguments_error(f"{variable} is empty: give it a value, or unset it")
 
 
 def given_values(flags: Iterable[CtlFlag], command_line: Mapping[str, Any]) -> dict[str, Any]:

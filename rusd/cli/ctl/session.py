@@ -11,8 +11,14 @@ from typing import TYPE_CHECKING, Self, TypeVar
 
 import click
 
-from rusd.cli.ctl.errors import CommandError, CtlRequestError, ExitCode
-from rusd.cli.ctl.global_flags import FOREVER_S, GLOBAL_FLAGS, GlobalFlags, env_variable_name
+from rusd.cli.ctl.errors import CommandError, CtlRequestError, ExitCode, bad_arguments_error
+from rusd.cli.ctl.global_flags import (
+    CERT_COMMANDS,
+    FOREVER_S,
+    GLOBAL_FLAGS,
+    GlobalFlags,
+    env_variable_name,
+)
 from rusd.cli.ctl.printers import Printer, make_printer
 from rusd.cli.process import die_of
 from rusd.client.methods import Method, Request, Response
@@ -42,6 +48,11 @@ class CommandSession:
         """Closes the client, and converts the errors of any command to `CommandError`."""
         if self._client is not None:
             self._client.close()
+        # The errors of `rusd cert` pass on a member's advice, which lacks the connection flags.
+        if isinstance(error, CommandError):
+            message = self._flags.complete_commands(error.message, CERT_COMMANDS)
+            if message != error.message:
+                raise CommandError(message, error.exit_code) from None
         if isinstance(error, CtlRequestError):
             raise CommandError(error.text) from None
         # protobuf raises this for a string field, such as a user name, that is not valid UTF-8.
@@ -115,13 +126,22 @@ class CommandSession:
 
 
 def resolve_credentials(settings: GlobalFlags, prompt: str = "Password: ") -> tuple[str, str]:
-    """Returns the user name and password, prompting for the password if the flags lack it."""
+    """Returns the user name and password, prompting for the password if the flags lack it.
+    Raises `CommandError`.
+    """
     user = "" if settings.auth_jwt_token else settings.user
     password = settings.password
     if user and not password:
         user, colon, password = user.partition(":")
         if not colon:
             password = prompt_password(prompt)
+    # Safety: without a login, the member would take the certificate's user, who is often root.
+    if settings.user and settings.cert and not (settings.auth_jwt_token or (user and password)):
+        raise bad_arguments_error(
+            f"the {'password' if user else 'user name'} is empty, so the command would run as the "
+            "user of the client certificate. For a user without a password, pass that user's "
+            "--cert and --key instead of --user"
+        )
     return user, password
 
 

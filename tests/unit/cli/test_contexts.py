@@ -5,8 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from rusd.cli.ctl.errors import CommandError
+from rusd.cli.ctl.errors import CommandError, ExitCode
 from rusd.cli.ctl.global_flags import GlobalFlags
+from rusd.cli.ctl.session import CommandSession
 from rusd.cli.server import serve
 from rusd.client import contexts
 from rusd.client.contexts import Context
@@ -128,3 +129,78 @@ def test_corrupt_current_context_can_be_removed() -> None:
     assert "prod.json is not a context" in invoke_cli(serve, ["status"]).stderr
     run("remove prod")
     assert contexts.current_context_name() == ""
+
+
+@pytest.mark.parametrize(
+    "variable", ["RUSD_CONTEXT", "ETCDCTL_ENDPOINTS", "ETCDCTL_USER", "ETCDCTL_CERT"]
+)
+def test_empty_variable_does_not_select_the_current_context(monkeypatch, variable) -> None:
+    def error_of(*words: str) -> str:
+        return invoke_cli(serve, ["ctl", "version", *words]).stderr
+
+    monkeypatch.setenv(variable, "")
+    assert f"{variable} is empty" in error_of()
+    assert error_of("--context=test") == error_of("--endpoints=x:1") == ""
+    assert resolve_options("x:1", {}).endpoints == ("x:1",)
+    assert resolve_options(None, {"context": "test"}).endpoints == ("t:1",)
+    contexts.set_current_context("")
+    if variable in ("RUSD_CONTEXT", "ETCDCTL_ENDPOINTS"):
+        assert f"{variable} is empty" in error_of()
+        with pytest.raises(ValueError, match=f"{variable} is empty"):
+            resolve_options(None, {})
+    else:
+        assert error_of() == ""
+        assert resolve_options(None, {}).user == ""
+
+
+def test_healthcheck_ignores_an_empty_variable_for_the_endpoints(monkeypatch) -> None:
+    monkeypatch.setenv("ETCDCTL_ENDPOINTS", "")
+    assert "unexpected argument" in invoke_cli(serve, ["healthcheck", "extra"]).stderr
+
+
+@pytest.fixture
+def with_certificate(tmp_path: Path) -> None:
+    cert, key = map(str, CertificateAuthority.create("ca").issue("root").write(tmp_path, "root"))
+    contexts.save_context(Context("admin", (f"unixs://{tmp_path}/none",), cert, cert, key))
+
+
+@pytest.mark.usefixtures("with_certificate")
+@pytest.mark.parametrize(
+    "flags",
+    [
+        "--user=shop",
+        "--user=shop:",
+        "--user=shop --password=",
+        "--user=:secret",
+        "--user=",
+        "--auth-jwt-token=",
+    ],
+)
+def test_incomplete_login_does_not_fall_back_to_the_certificate(flags: str) -> None:
+    words = ["ctl", "--context=admin", "--command-timeout=0.1s", *flags.split(), "del", "a"]
+    result = invoke_cli(serve, words, input="\n")
+    assert result.exit_code == ExitCode.BAD_ARGUMENTS
+    assert "empty" in result.stderr
+
+
+@pytest.mark.usefixtures("with_certificate")
+def test_python_client_does_not_fall_back_to_the_certificate_of_its_context() -> None:
+    for login in {"user": ""}, {"user": "", "password": ""}, {"token": ""}, {"user": None}:
+        with pytest.raises(ValueError, match="is empty"):
+            resolve_options(None, {"context": "admin", **login})
+    with pytest.raises(ValueError, match="together"):
+        resolve_options(None, {"context": "admin", "user": "shop"})
+    assert resolve_options(None, {"context": "admin", "user": "", "token": "t"}).token == "t"
+
+
+def test_advice_about_certificates_names_the_context_once() -> None:
+    settings = GlobalFlags.from_command_line({"context": "test"})
+    advice = "`rusd cert issue shop` or `rusd cert revoke 1f`, then `rusd cert rotate-ca%s`"
+    expected = (
+        "`rusd cert issue shop --context=test` or `rusd cert revoke --context=test 1f`, then "
+        "`rusd cert rotate-ca --context=test`"
+    )
+    assert settings.complete_commands(advice % "") == expected
+    with pytest.raises(CommandError) as raised, CommandSession(settings):
+        raise CommandError(advice % " --context=test")
+    assert raised.value.message == expected
