@@ -139,7 +139,8 @@ def apply(
         warning = None
         if stamp is None:
             changes = _rejecting_base64_text(changes)
-        elif stamp.cluster == found.cluster_id:
+        # A new cluster with the flags of the exported one has its ID, but not its revisions.
+        elif stamp.cluster == found.cluster_id and stamp.revision <= found.revision:
             warning = ChangesSinceExport(session.client, keys, stamp).describe
         else:
             click.echo(

@@ -156,6 +156,15 @@ def test_plan_marks_what_others_have_changed_since_the_export(keys):
     assert "change   /m/changed (changed since the export)\n... and 10 more to change" in shown
 
 
+def test_export_applies_to_a_new_cluster_that_has_the_same_id(keys):
+    keys.put({b"/n/a": b"1"})
+    tree = yaml.safe_load(keys.ctl("export", "/n/").stdout)
+    keys.ctl("del", "/n/a")
+    tree["exported"]["revision"] = str(1 << 40)
+    assert "another cluster" in keys.ctl("apply", "-", "--yes", stdin=json.dumps(tree)).stdout
+    assert keys.values(b"/n/") == {b"/n/a": b"1"}
+
+
 @pytest.mark.parametrize("change", ["put /o/open yes", "del /o/open", "put /o/new 1"])
 def test_apply_undoes_a_change_since_the_export_only_on_request(keys, tmp_path, change):
     keys.ctl("del", "--prefix", "/o/")
