@@ -127,10 +127,9 @@ def test_token_of_a_member_that_is_not_ready_is_not_called_used(tmp_path: Path) 
         token = m1.invite()
         m1.kill()
         assert "cannot reach" in m2.rusd("join", token, *m2.options, code=1)
-        # Without its data, the member waits for this other member.
+        # Without its data, the member waits.
         shutil.rmtree(m1.home / "rusd" / "data")
-        (m1.pki / "join-urls").write_text(m2.peer_url)
-        m1.restart(until=b"cannot join yet")
+        m1.restart(until=b"has been a member")
         wait_for(
             lambda: "is not ready" in m2.rusd("join", token, *m2.options, code=1),
             TIMEOUT_S,
@@ -244,16 +243,17 @@ def test_repeated_commands_change_nothing(member: Machine, other: Machine) -> No
     assert (files_below(member.pki), (member.home / "rusd" / "rusd.yaml").read_text()) == before
 
     # This is what an `init` leaves that is interrupted before its last file.
-    other.init()
-    other.kill()
-    shutil.rmtree(other.home / "rusd" / "data")
-    (other.home / "rusd" / "rusd.yaml").unlink()
-    files = files_below(other.pki)
+    (other.home / ".config").write_text("")
+    assert "Not a directory" in other.rusd("init", *other.options, code=1)
+    (other.home / ".config").unlink()
+    keys = {x: y for x, y in files_below(other.pki).items() if x.name != "machine.json"}
     assert "belongs to another cluster" in other.rusd("join", token, *other.options, code=1)
     other.init()
-    assert files_below(other.pki) == files
+    assert keys.items() <= files_below(other.pki).items()
     other.kill()
     (other.home / "rusd" / "rusd.yaml").unlink()
+    assert "keys of an existing cluster" in other.rusd("init", *other.options, code=1)
+    (other.pki / "machine.json").unlink()
     assert "data belongs to another cluster" in other.rusd("init", *other.options, code=1)
 
 
@@ -291,7 +291,7 @@ def test_token_works_once_and_no_secret_leaves_the_directory(
     assert "Not a directory" in other.rusd(*command, code=1)
     second = Machine(tmp_path / "second")
     assert "already been used" in rejection(second, token)
-    assert "belongs to another cluster" in other.rusd("init", *other.options, code=1)
+    assert "keys of an existing cluster" in other.rusd("init", *other.options, code=1)
     (other.home / ".config").unlink()
     other.start(*command)
     assert "already been used" in rejection(second, token)

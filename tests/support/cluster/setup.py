@@ -37,7 +37,8 @@ class Machine:
         self.url = f"https://{address}:{client_port}"
         self.peer_url = f"https://{address}:{peer_port}"
         # With --dir, no command installs a systemd unit on the machine that runs the tests.
-        self.options = ["--address", address, "--dir", str(home / "rusd")]
+        self.directory = home / "rusd"
+        self.options = ["--address", address, "--dir", str(self.directory)]
         if not prefix:
             self.options += [f"--client-port={client_port}", f"--peer-port={peer_port}"]
 
@@ -50,6 +51,10 @@ class Machine:
 
     def rusd(self, *arguments: str | Path, code: int = 0, **options: Any) -> str:
         return self.run(*rusd_command(), *arguments, code=code, **options)
+
+    def local(self, command: str, *arguments: str, code: int = 0) -> str:
+        """Runs `leave`, `reset` or `move` on this machine, without a terminal."""
+        return self.rusd(command, f"--dir={self.directory}", *arguments, code=code, input="")
 
     def doctor(self, *arguments: str | Path) -> str:
         """Returns the report of `rusd doctor`, whatever its exit code."""
@@ -82,6 +87,10 @@ class Machine:
 
     def restart(self, until: bytes = _READY) -> None:
         self.start("--config-file", str(self.home / "rusd" / "rusd.yaml"), until=until)
+
+    def wait_for_exit(self) -> int:
+        assert self._process is not None
+        return self._process.wait(TIMEOUT_S)
 
     def kill(self) -> None:
         if self._process is not None:
