@@ -64,7 +64,7 @@ def wait_if_machine_has_peers(facts: Facts) -> Wait | None:
         f"{facts.config.data_dir} was restored as a cluster of one, but this machine's cluster has "
         "other members. If they still have the cluster's data, move that directory away, and this "
         "member rejoins. Otherwise stop them for good, and run "
-        f"`{forget_cluster_command(facts.config.pki_dir)}`; see docs/operations/backup.md",
+        f"`{forget_cluster_command(facts.config.pki_dir)}`; see docs/operations/machines.md",
         needs_attention=True,
     )
 
@@ -96,7 +96,7 @@ def decide_for_machine(facts: Facts) -> StartupAction | None:
     return Wait(
         f"{facts.config.data_dir} has no data, although this machine has been a member, {others}. "
         "If all data is lost, restore a backup, or start over with `rusd reset` and `rusd init`; "
-        "see docs/operations/backup.md",
+        "see docs/operations/machines.md",
         needs_attention=True,
     )
 

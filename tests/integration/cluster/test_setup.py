@@ -281,6 +281,10 @@ def test_token_works_once_and_no_secret_leaves_the_directory(
     revoked = member.invite()
     member.rusd("cert", "revoke", pki.serial_of(parse_token(revoked).certificate)[:12])
     assert "incomplete or mistyped" in rejection(other, token[:-9])
+    assert token not in other.rusd("join", f"--token-file={token}", *other.options, code=1)
+    (tmp_path / "utf-16").write_text(f"{revoked}\r\n", encoding="utf-16")
+    from_file = "join", f"--token-file={tmp_path / 'utf-16'}", *other.options
+    assert "was revoked" in other.rusd(*from_file, code=1)
     assert "was revoked" in rejection(other, revoked)
     assert "has expired" in rejection(other, expired)
 

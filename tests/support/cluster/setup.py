@@ -88,6 +88,16 @@ class Machine:
     def restart(self, until: bytes = _READY) -> None:
         self.start("--config-file", str(self.home / "rusd" / "rusd.yaml"), until=until)
 
+    def use_source(self, directory: Path | None) -> None:
+        """Takes the package `rusd` from a directory from now on; with None, the one under test."""
+        inherited = os.environ.get("PYTHONPATH", "")
+        self._environment["PYTHONPATH"] = inherited if directory is None else str(directory)
+
+    def stop(self) -> None:
+        assert self._process is not None
+        self._process.terminate()
+        self.wait_for_exit()
+
     def wait_for_exit(self) -> int:
         assert self._process is not None
         return self._process.wait(TIMEOUT_S)

@@ -28,7 +28,12 @@ TEXT = format_token(TOKEN)
 
 
 @pytest.mark.parametrize(
-    "text", [TEXT, f" {TEXT}\r\n", textwrap.fill(TEXT, 80)], ids=["plain", "padded", "wrapped"]
+    "text",
+    [
+        *(TEXT, f" {TEXT}\r\n", textwrap.fill(TEXT, 80), f'TOKEN="{TEXT}"'),
+        f"{textwrap.fill(TEXT, 80)}\n\nThis token is a secret. It works once.",
+    ],
+    ids=["plain", "padded", "wrapped", "quoted", "with the hint"],
 )
 def test_token_is_parsed_as_it_is_pasted(text: str) -> None:
     assert format_token(parse_token(text)) == TEXT
