@@ -15,6 +15,7 @@ from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import standard_logger
 from rusd.runtime.memory_plan import plan_memory
 from rusd.runtime.metric_family import MetricFamily
+from rusd.runtime.sd_notify import notify_wait
 from rusd.server.http_handlers import client_http_handler, monitoring_handler
 from rusd.server.jobs import ListenerParts
 from rusd.server.member import Member
@@ -207,6 +208,11 @@ class Listeners:
             risk = ", to this machine only" if is_local else "; this is strongly discouraged!"
             how = f"insecurely{risk}" if address.is_plain else "securely"
             self._log.info(f"serving client traffic {how}", address=str(address))
+        monitor = self._member.jobs.history_monitor
+        if monitor.needs_operator.is_set():
+            # Such a member serves only to say why it is not ready, so systemd keeps waiting.
+            for finding in monitor.findings():
+                notify_wait(f"{finding.message}. {finding.remedy}", needs_operator=True)
 
     async def stop(self, *, failed: bool) -> None:
         """Shuts down the listeners, the services and the member.

@@ -102,8 +102,9 @@ class StartupListeners:
 
     def stop_listening(self) -> None:
         """Accepts no more connections. The client sockets stay bound, and queue them for the next
-        listeners.
+        listeners. systemd no longer shows a wait.
         """
+        notify_wait("")
         if self._tls.clients is not None:
             self._tls.clients.prefers_http1 = False
         for server in self._servers:
@@ -117,10 +118,8 @@ class StartupListeners:
 
     def close(self) -> None:
         """Closes the client sockets that were bound during startup. The member's listeners are not
-        affected, because they use duplicates of the file descriptors. The wait has ended.
+        affected, because they use duplicates of the file descriptors.
         """
-        if self._current_wait.reason:
-            notify_wait("")
         while self.sockets:
             self.sockets.popitem()[1].close()
 

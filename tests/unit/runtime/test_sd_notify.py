@@ -8,8 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
 from rusd.runtime.sd_notify import READY, STOPPING, WAITING_FOR_OPERATOR, notify_wait, sd_notify
-from tests.support.members import Member, rusd_command
+from tests.support.inprocess_member import running
+from tests.support.members import Member, free_ports, rusd_command
+from tests.unit.server.test_side_paths import serving
 
 _TIMEOUT_S = 60.0
 
@@ -24,7 +27,7 @@ def notify_socket(tmp_path: Path) -> Iterator[socket.socket]:
 
 
 def _next_state(listener: socket.socket) -> bytes:
-    """Returns the next message except for statuses, which a member sends if its start is slow."""
+    """Returns the next message that is no status. A slow start sends more of those."""
     while (message := listener.recv(4096)).startswith(b"STATUS="):
         pass
     return message
@@ -64,6 +67,23 @@ def test_waiting_member_notifies_its_reason_and_clears_it(
         assert messages[-1] == b"STATUS="
     finally:
         member.close()
+
+
+async def test_open_member_that_needs_an_operator_notifies_that(
+    notify_socket: socket.socket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("NOTIFY_SOCKET", notify_socket.getsockname())
+    url = f"http://127.0.0.1:{free_ports(1)[0]}"
+    flags = f"--listen-client-urls={url}", f"--advertise-client-urls={url}"
+    async with running(tmp_path / "data", *flags) as member, serving(member) as ports:
+        monitor = member.jobs.history_monitor
+        finding = Finding(DoctorCheck.HISTORY, Severity.CRITICAL, "a conflict", "Resolve it")
+        monkeypatch.setattr(monitor, "findings", lambda: [finding])
+        monitor.needs_operator.set()
+        await ports.listeners.listen_for_clients({})
+    assert (
+        notify_socket.recv(4096) == f"STATUS={WAITING_FOR_OPERATOR}a conflict. Resolve it".encode()
+    )
 
 
 def test_status_is_one_line_that_systemd_accepts(
