@@ -360,7 +360,7 @@ SOAK: Final = {
         "python -m tests.e2e.containers.unit",
         ("debootstrap", "systemd-nspawn"),
         needs_root=True,
-        checks="the systemd unit",
+        checks="the systemd unit, through `init`, `move`, `leave`, a reboot, `reset` and `join`",
     ),
     "image": Job(
         "python -m tests.e2e.containers.image",
