@@ -1,12 +1,14 @@
 """A certificate authority (CA), which issues and revokes certificates.
 
 New keys are ECDSA P-256, because signing is fast. Their files are readable only by their owner.
+Certificates and revocation lists follow RFC 5280, which Python 3.13 and later enforce by default.
 """
 
 import datetime
 import ipaddress
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Self
@@ -95,8 +97,8 @@ class CertificateAuthority:
         """Creates a root CA with a self-signed certificate."""
         key = generate_key()
         subject = _distinguished_name(name)
-        certificate = _ca_certificate(subject, subject, key.public_key(), key, _date(now), days)
-        return cls(Credential(certificate, key), now=now)
+        builder = _ca_builder(subject, subject, key.public_key(), _date(now), days)
+        return cls(Credential(builder.sign(key, SHA256()), key), now=now)
 
     def create_intermediate(self, name: str, days: float = 3650) -> "CertificateAuthority":
         """Creates an intermediate CA, signed by this one."""
@@ -106,14 +108,31 @@ class CertificateAuthority:
     def cross_sign(self, other: "CertificateAuthority", days: float = 3650) -> x509.Certificate:
         """Returns a certificate through which a client of this CA also trusts `other`."""
         issuer = self.credential
-        return _ca_certificate(
-            other.credential.certificate.subject,
-            issuer.certificate.subject,
-            other.credential.key.public_key(),
-            issuer.key,
-            _date(self.now),
-            days,
+        names = other.credential.certificate.subject, issuer.certificate.subject
+        return (
+            _ca_builder(*names, other.credential.key.public_key(), _date(self.now), days)
+            .add_extension(_key_identifier(issuer), critical=False)
+            .sign(issuer.key, SHA256())
         )
+
+    def with_key_identifier(self, cross: x509.Certificate) -> x509.Certificate:
+        """Returns a cross certificate of this CA with the authority key identifier that 0.4.0 left
+        out. Every call gives the same bytes, so the result need not be stored.
+        """
+        with suppress(x509.ExtensionNotFound):
+            cross.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier)
+            return cross
+        builder = x509.CertificateBuilder(
+            issuer_name=cross.issuer,
+            subject_name=cross.subject,
+            public_key=cross.public_key(),
+            # Firefox rejects two different certificates with the same issuer and serial number.
+            serial_number=cross.serial_number ^ 1,
+            not_valid_before=cross.not_valid_before_utc,
+            not_valid_after=cross.not_valid_after_utc,
+            extensions=list(cross.extensions),
+        ).add_extension(_key_identifier(self.credential), critical=False)
+        return builder.sign(self.credential.key, SHA256(), ecdsa_deterministic=True)
 
     def issue(
         self,
@@ -170,14 +189,23 @@ class CertificateAuthority:
         """Adds a certificate to the revocation list."""
         self.revoked_serials.append(credential.certificate.serial_number)
 
-    def build_crl(self, encoding: Encoding = Encoding.PEM, days: float = 30) -> bytes:
-        """Returns a signed certificate revocation list (CRL) that is valid for `days`."""
+    def build_crl(
+        self, encoding: Encoding = Encoding.PEM, days: float = 30, previous_number: int = 0
+    ) -> bytes:
+        """Returns a signed certificate revocation list (CRL) that is valid for `days`.
+
+        Its number is the Unix time in microseconds, because every member signs lists of the same
+        CA, and they share no counter. It exceeds `previous_number` even if the clock was set back.
+        """
         now = _date(self.now)
+        number = max(int(now.timestamp() * 1e6), previous_number + 1)
         builder = (
             x509.CertificateRevocationListBuilder()
             .issuer_name(self.credential.certificate.subject)
             .last_update(now - _CLOCK_SKEW)
             .next_update(now + days * _DAY)
+            .add_extension(_key_identifier(self.credential), critical=False)
+            .add_extension(x509.CRLNumber(number), critical=False)
         )
         for serial in self.revoked_serials:
             builder = builder.add_revoked_certificate(
@@ -195,8 +223,8 @@ def generate_key() -> ec.EllipticCurvePrivateKey:
 
 
 def encode_key(key: _PrivateKey) -> bytes:
-    """Returns an unencrypted private key in PEM format."""
-    return key.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption())
+    """Returns an unencrypted private key in PEM format, as PKCS #8. Java reads no other kind."""
+    return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
 
 def decode_key(pem: bytes) -> _PrivateKey:
@@ -260,23 +288,17 @@ def _certificate_builder(
         .serial_number(serial or x509.random_serial_number())
         .not_valid_before(min(now - _CLOCK_SKEW, expires_at - _DAY))
         .not_valid_after(expires_at)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
     )
 
 
-def _ca_certificate(
-    subject: x509.Name,
-    issuer: x509.Name,
-    key: _PublicKey,
-    signer: _PrivateKey,
-    now: datetime.datetime,
-    days: float,
-) -> x509.Certificate:
+def _ca_builder(
+    subject: x509.Name, issuer: x509.Name, key: _PublicKey, now: datetime.datetime, days: float
+) -> x509.CertificateBuilder:
     return (
         _certificate_builder(subject, issuer, key, now, days)
         .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
         .add_extension(_key_usage(signs_certificates=True), critical=True)
-        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
-        .sign(signer, SHA256())
     )
 
 

@@ -160,13 +160,18 @@ class PkiDirectory:
         own = {pki.decode(each.certificate).subject for each in pki.authorities(state, port)}
         stored: dict[x509.Name, list[int]] = {}
         appended = []
+        last_number = 0
         for block in find_blocks(self._read(name), "X509 CRL"):
             try:
                 crl = x509.load_pem_x509_crl(block)
             except ValueError:
                 raise PkiError(f"{self.path / name} has a corrupt list: remove it") from None
             if crl.issuer in own:
-                stored[crl.issuer] = [each.serial_number for each in crl]
+                # A list of 0.4.0 has no number. It does not count as stored, so it is replaced.
+                with suppress(x509.ExtensionNotFound):
+                    number = crl.extensions.get_extension_for_class(x509.CRLNumber).value
+                    last_number = max(last_number, number.crl_number)
+                    stored[crl.issuer] = [each.serial_number for each in crl]
             else:
                 # Safety: dropping the list of an appended CA would undo its revocations.
                 appended.append(block)
@@ -174,7 +179,7 @@ class PkiDirectory:
         for signer, serials in zip(signers, pki.revoked_serials(state, port), strict=True):
             signer.revoked_serials = serials
         if stored != {x.credential.certificate.subject: x.revoked_serials for x in signers}:
-            lists = [each.build_crl(days=_CRL_DAYS) for each in signers]
+            lists = [x.build_crl(days=_CRL_DAYS, previous_number=last_number) for x in signers]
             self._write(name, b"".join((*lists, *appended)))
 
     def _renew(
