@@ -12,7 +12,7 @@ import click
 from click.core import ParameterSource
 
 from rusd.cli.ctl.errors import CommandError, bad_arguments_error, suggest_similar
-from rusd.cli.ctl.flags import HELP_FLAG, LIST, CtlFlag, split_flags
+from rusd.cli.ctl.flags import HELP_FLAG, SEPARATORS, CtlFlag, split_flags
 from rusd.cli.ctl.global_flags import (
     GLOBAL_FLAG_NAMES,
     GLOBAL_FLAGS,
@@ -52,7 +52,8 @@ class _EtcdctlSyntax(click.Command):
             positional = args
         texts: dict[CtlFlag, str] = {}
         for flag, text in given:
-            texts[flag] = f"{texts.get(flag, '')},{text}" if flag.value_type is LIST else text
+            separator = SEPARATORS.get(flag.value_type)
+            texts[flag] = f"{texts.get(flag, '')}{separator}{text}" if separator else text
         options = [
             "--help" if flag is HELP_FLAG else f"{flag.opts[-1]}={text}"
             for flag, text in texts.items()

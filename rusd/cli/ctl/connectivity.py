@@ -15,6 +15,7 @@ _PLAINTEXT_SERVER_REASONS: Final = (
     "packet length too long",
 )
 """OpenSSL's error reasons when the server responds without TLS."""
+_PORT_ADVICE: Final = "check that this is the client port (2379), not the peer port (2380)"
 _CLIENT_PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\0\0\0\4\0\0\0\0\0"
 """The HTTP/2 client connection preface, with an empty SETTINGS frame (RFC 9113, section 3.4)."""
 _SETTINGS_FRAME_TYPE: Final = b"\4"
@@ -114,6 +115,11 @@ def probe_endpoint(target: str, secure: bool, settings: GlobalFlags) -> str:
         # A member that is still starting closes gRPC connections, but serves its health checks.
         if isinstance(error, ConnectionError) and (why := health_reason(target, secure, settings)):
             return f"{NOT_SERVING_TEXT}: {why}"
+        if isinstance(error, ConnectionError) and secure and settings.cert:
+            return (
+                "closed after the TLS handshake: the client certificate may be revoked, expired or "
+                f"from an untrusted CA. The member's log says which. Also {_PORT_ADVICE}"
+            )
         return _describe_error(error, "HTTP/2 preface", target, secure)
     return ""
 
@@ -134,17 +140,11 @@ def _describe_error(error: Exception, phase: str, target: str, secure: bool) -> 
     if isinstance(error, TimeoutError):
         return f"no response to the {phase}"
     if phase == "HTTP/2 preface" and isinstance(error, ConnectionError):
-        port_advice = "check that this is the client port (2379), not the peer port (2380)"
         if secure:
             # In TLS 1.3, the server rejects a client certificate only after the client's side of
             # the handshake has succeeded. The client may then see just a closed connection.
-            return (
-                "closed after the TLS handshake: is --cert missing, or not trusted by the member? "
-                f"Also {port_advice}"
-            )
-        return (
-            f"connection closed; {port_advice}; if the member uses TLS, connect to https://{target}"
-        )
+            return f"closed after the TLS handshake: is --cert missing? Also {_PORT_ADVICE}"
+        return f"connection closed; {_PORT_ADVICE}; if the member uses TLS, connect to https://{target}"
     if secure:
         import ssl
 

@@ -37,6 +37,10 @@ tells it from `TEXT` by identity. The parser cannot do that, because it also get
 """
 LIST: Final = CtlFlagType("list", _parse_list)
 """Comma-separated values, each optionally in quotes. Repeating the flag adds to them."""
+REPEATED: Final = CtlFlagType("string", lambda text: tuple(filter(None, text.split("\0"))))
+"""One value for each use of the flag, exactly as given. Keys may contain commas and spaces."""
+SEPARATORS: Final = {LIST: ",", REPEATED: "\0"}
+"""What joins the values of a repeated flag for its parser. No argument can contain a NUL."""
 
 TIME_SPEC_HELP: Final = (
     "a revision, a time (14:32, yesterday 14:32, 12-31T14:32, 2026-12-31T14:32), or an age "

@@ -1,5 +1,7 @@
 """`rusd cert`: issues, lists and revokes certificates, and rotates the CAs."""
 
+import ipaddress
+import re
 import secrets
 import sys
 import time
@@ -11,11 +13,12 @@ from typing import Final
 
 import click
 import yaml
-from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, pkcs12
+from cryptography.hazmat.primitives.hashes import SHA1
+from cryptography.hazmat.primitives.serialization import PrivateFormat, pkcs12
 
 from rusd.cli.ctl.base import command, group, reject_arguments
 from rusd.cli.ctl.errors import CommandError, CtlRequestError, bad_arguments_error
-from rusd.cli.ctl.flags import LIST, SECONDS, TEXT, flag, switch
+from rusd.cli.ctl.flags import LIST, REPEATED, SECONDS, TEXT, flag, switch
 from rusd.cli.ctl.session import CommandSession
 from rusd.cli.setup import methods
 from rusd.cli.table import TextTable
@@ -39,6 +42,15 @@ _KUBERNETES_FILES: Final = {
 }
 """The files below /etc/kubernetes, by their key in kubeadm's `etcd.external`."""
 _PASSWORD_BYTES: Final = 12
+_PKCS12_ENCRYPTION: Final = (
+    PrivateFormat.PKCS12.encryption_builder()
+    .key_cert_algorithm(pkcs12.PBES.PBESv1SHA1And3KeyTripleDESCBC)
+    .hmac_hash(SHA1())
+)
+"""macOS's Keychain reports a wrong password for AES and SHA-256 (pyca/cryptography#7293). The
+password is random, so the older algorithms do not make it guessable.
+"""
+_HOST_NAME: Final = re.compile(r"(\*\.)?[\w-]{1,63}(\.[\w-]{1,63})*", re.ASCII)
 _POLL_INTERVAL_S: Final = 1.0
 _KINDS: Final = {
     pb.Record.USER: "client",
@@ -52,6 +64,18 @@ def _one_argument(args: Sequence[str], what: str) -> str:
     if len(args) != 1:
         raise bad_arguments_error(f"give exactly one {what}")
     return args[0]
+
+
+def _check_host(host: str) -> None:
+    """Raises CommandError unless a certificate can name `host`."""
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        if not _HOST_NAME.fullmatch(host):
+            raise bad_arguments_error(
+                f"--host {quote_word(host)} is neither a host name nor an IP address: give it "
+                "without a scheme, a port or brackets, such as m4.example.com or 2001:db8::4"
+            ) from None
 
 
 def _echo(text: str) -> None:
@@ -124,8 +148,8 @@ def _ensure_prefix_role(session: CommandSession, role: str, prefix: bytes, *, is
 @command(
     "issue",
     "USER",
-    flag("prefix", LIST, "", "Let the user read and write the keys with this prefix. Repeatable."),
-    flag("role", LIST, "", "Grant the user this existing role, such as root. Repeatable."),
+    flag("prefix", REPEATED, "", "Let the user read and write keys with this prefix. Repeatable."),
+    flag("role", REPEATED, "", "Grant the user this existing role, such as root. Repeatable."),
     switch("browser", "Write one file for a browser (PKCS #12), and print its password."),
     flag("out", TEXT, ".", "The directory for the files."),
     _VALID_FOR,
@@ -157,15 +181,17 @@ def issue(
     prefix_roles = {f"readwrite:{each}": each for each in prefix if each}
     for name, each in prefix_roles.items():
         _ensure_prefix_role(session, name, each.encode(), is_new=name not in existing)
-    # The console ignores the name in a certificate, so its user also needs a password.
-    login = secrets.token_hex(_PASSWORD_BYTES) if browser else ""
+    # The console and the JSON gateway ignore the name in a certificate, because a browser also
+    # presents it for other sites' requests. A user that is created without a password can never
+    # get one, so each gets a random one, which is shown only for a browser.
+    login = secrets.token_hex(_PASSWORD_BYTES)
     is_new = _ensure_user(session, user, (*role, *prefix_roles), login)
     files: dict[str, str | bytes] = {"rusd-ca.crt": response.ca}
     if browser:
         password = secrets.token_hex(_PASSWORD_BYTES)
         leaf, *cross = pki.decode_all(response.certificate)
         files[f"{user}.p12"] = pkcs12.serialize_key_and_certificates(
-            user.encode(), key, leaf, cross, BestAvailableEncryption(password.encode())
+            user.encode(), key, leaf, cross, _PKCS12_ENCRYPTION.build(password.encode())
         )
         console = f"{response.endpoints[0]}/console"
         how = f"the password {login}" if is_new else "its password, which root by default lacks"
@@ -181,6 +207,11 @@ def issue(
         flags = {"endpoints": ",".join(response.endpoints), **paths}
         example = format_command("rusd ctl member list", flags=flags)
         advice = f"Try it, or give etcdctl the same flags:\n    {example}"
+        if is_new:
+            advice += (
+                "\nA client of the JSON gateway, such as curl or Patroni, also needs a password:\n"
+                f"    {session.suggest('rusd ctl user passwd', user)}"
+            )
     _write_files(directory, files, response.record)
     _echo(advice)
 
@@ -243,6 +274,8 @@ def member(
     name = _one_argument(args, "name")
     if not host:
         raise bad_arguments_error("--host is required")
+    for each in host:
+        _check_host(each)
     directory = Path(out)
     _prepare_output(directory, *CERTIFICATE_FILES.values())
     hosts = list(dict.fromkeys((*host, *LOCAL_HOSTS)))
