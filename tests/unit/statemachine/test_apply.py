@@ -193,9 +193,9 @@ def test_feature_level_only_rises(machine: StateMachine) -> None:
     level = machine.applier.feature_level
     seen = [level.number]
     level.on_change.append(lambda: seen.append(level.number))
-    machine.apply(*(EntryRequest(Kind.LEVEL, bytes([each])) for each in (1, 3, 3, 2)))
-    assert seen == [1, 3]
-    assert machine.tables.state.get(b"level") == b"\3"
+    machine.apply(*(EntryRequest(Kind.LEVEL, bytes([each])) for each in (1, 4, 4, 2)))
+    assert seen == [1, 4]
+    assert machine.tables.state.get(b"level") == b"\4"
     assert level.disabled_kinds == frozenset()
 
 
