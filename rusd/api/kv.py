@@ -94,6 +94,11 @@ class KVService:
         )
         self._point_gets = PointGets(pipeline, self._range)
 
+    def set_limits(self, max_request_bytes: int, max_txn_ops: int) -> None:
+        """Changes the limits for the requests that arrive from now on."""
+        self._max_request_bytes = max_request_bytes
+        self._max_txn_ops = max_txn_ops
+
     def rpcs(self) -> list[Rpc]:
         """Returns the service's RPCs."""
         compact = each_request(CompactionRequest.FromString, self._compact)

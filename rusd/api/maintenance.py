@@ -66,7 +66,7 @@ class MaintenanceService:
         self._engine = engine
         self._compactor = compactor
         self._defragmenter = defragmentation
-        self._quota_bytes = configured_space_quota(quota)
+        self.quota_bytes = configured_space_quota(quota)
         self._leader_transfer = transfer
         self._transfer_tasks = BackgroundTasks()
         self._pipeline = pipeline
@@ -150,7 +150,7 @@ class MaintenanceService:
             dbSizeInUse=self._engine.size_in_use(),
             isLearner=self._membership.is_learner,
             storageVersion=rusd.CLUSTER_VERSION,
-            dbSizeQuota=self._quota_bytes,
+            dbSizeQuota=self.quota_bytes,
             downgradeInfo=rpc.DowngradeInfo(),
         )
 

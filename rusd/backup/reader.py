@@ -17,11 +17,13 @@ from rusd.backup.bbolt.check import PageUsageChecker
 from rusd.backup.bbolt.reader import BucketItem, PageVisitor
 from rusd.backup.records import RecordBatch
 from rusd.backup.schema import SchemaError
+from rusd.mvcc.store.metadata import SETTING_ROW_PREFIX
 from rusd.mvcc.store.prefix_quotas import QUOTA_ROW_PREFIX
 from rusd.pb.auth_pb2 import Role, User
 from rusd.pb.lease_pb2 import Lease
 from rusd.pb.quota_pb2 import PrefixQuota
 from rusd.pb.rpc_pb2 import AlarmMember
+from rusd.pb.settings_pb2 import Setting
 
 ProgressCallback = Callable[[int], None]
 """A progress callback, which is called with the number of bytes processed since its last call."""
@@ -259,6 +261,10 @@ class BackupReader:
         """Yields the prefix quotas' state table rows. Raises SchemaError for an invalid one."""
         return map(_check_prefix_quota, self.database.items(schema.QUOTAS))
 
+    def setting_rows(self) -> Iterator[BucketItem]:
+        """Yields the rows of the cluster's settings. Raises SchemaError for an invalid one."""
+        return map(_check_setting, self.database.items(schema.SETTINGS))
+
     def auth(self) -> dict[bytes, bytes]:
         """Returns the contents of the `auth` bucket: the enabled flag and the auth revision."""
         return dict(self.database.items(schema.AUTH))
@@ -336,6 +342,14 @@ def _check_role(item: BucketItem) -> BucketItem:
     role = _parse_message(Role, schema.AUTH_ROLES, *item)
     assert isinstance(role, Role)
     return _check_name(schema.AUTH_ROLES, item, role.name)
+
+
+def _check_setting(item: BucketItem) -> BucketItem:
+    setting = _parse_message(Setting, schema.SETTINGS, *item)
+    assert isinstance(setting, Setting)
+    if item[0] != SETTING_ROW_PREFIX + setting.name.encode():
+        raise SchemaError(f"bucket rusdSettings: key {item[0]!r} holds {setting.name!r}")
+    return item
 
 
 def _check_prefix_quota(item: BucketItem) -> BucketItem:

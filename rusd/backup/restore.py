@@ -17,7 +17,12 @@ from rusd.backup.sst_builder import LoadCompaction, SstBuilder
 from rusd.mvcc.store.backend import KEY_TABLES, new_batch
 from rusd.mvcc.store.bulk_load import totals_row
 from rusd.mvcc.store.encoding import U64
-from rusd.mvcc.store.metadata import IMPORTED_REVISION_ROW, ConsistentIndex, StoreMetadata
+from rusd.mvcc.store.metadata import (
+    IMPORTED_REVISION_ROW,
+    SETTING_ROW_PREFIX,
+    ConsistentIndex,
+    StoreMetadata,
+)
 from rusd.node.identity import MemberIdentity, initial_membership
 from rusd.node.recovery import BOOTSTRAP_SNAPSHOT, initialize_wal
 from rusd.pb.rpc_pb2 import AlarmResponse
@@ -155,6 +160,7 @@ def populate_member_dir(
             *_alarm_rows(backup),
             *_auth_rows(backup, metadata.revision if is_bumped_now else 0),
             *backup.prefix_quota_rows(),
+            *_setting_rows(backup),
         )
         state = sorted((name, row) for name, row in content if row is not None)
         # Members must agree on whether a bump is pending, so that is part of the first epoch's
@@ -238,6 +244,12 @@ def _restored_lessor(backup: BackupReader) -> Lessor:
 
 def _lease_rows(lessor: Lessor) -> Iterator[tuple[bytes, bytes | None]]:
     return ((lessor.row_name(lease), lessor.row(lease)) for lease in lessor.ids())
+
+
+def _setting_rows(backup: BackupReader) -> RowChanges:
+    # Safety: a restored copy must not write into the archive of the original, which may still run.
+    archive = SETTING_ROW_PREFIX + b"archive-"
+    return [(name, row) for name, row in backup.setting_rows() if not name.startswith(archive)]
 
 
 def _alarm_rows(backup: BackupReader) -> RowChanges:

@@ -27,6 +27,10 @@ QUOTAS: Final = b"rusdQuotas"
 """rusd's own bucket, which etcd ignores: "quota/" and a prefix -> rusd.PrefixQuota. It exists only
 if there are prefix quotas.
 """
+SETTINGS: Final = b"rusdSettings"
+"""rusd's own bucket, which etcd ignores: "setting/" and a name -> rusd.Setting. It exists only if
+the cluster stores settings.
+"""
 
 CONSISTENT_INDEX: Final = b"consistent_index"
 TERM: Final = b"term"

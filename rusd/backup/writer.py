@@ -25,7 +25,7 @@ from rusd.mvcc.store.backend import Backend, get, scan_prefix
 from rusd.mvcc.store.consistency import scan_and_verify
 from rusd.mvcc.store.encoding import U64
 from rusd.mvcc.store.events import read_key_bucket, to_bucket_items
-from rusd.mvcc.store.metadata import StoreMetadata, read_store_metadata
+from rusd.mvcc.store.metadata import SETTING_ROW_PREFIX, StoreMetadata, read_store_metadata
 from rusd.mvcc.store.prefix_quotas import QUOTA_ROW_PREFIX
 from rusd.pb.lease_pb2 import Lease
 from rusd.pb.rpc_pb2 import AlarmResponse, Member
@@ -85,6 +85,8 @@ def _buckets(
     yield schema.MEMBERS_REMOVED, removed
     if quotas := list(scan_prefix(tables.state, QUOTA_ROW_PREFIX)):
         yield schema.QUOTAS, quotas
+    if settings := list(scan_prefix(tables.state, SETTING_ROW_PREFIX)):
+        yield schema.SETTINGS, settings
 
 
 def _meta_bucket(metadata: StoreMetadata, membership: Membership, saved_at: int) -> BucketItems:

@@ -16,6 +16,7 @@ SUBCOMMANDS: Final = {
     "reset": "rusd.cli.setup.members:reset",
     "move": "rusd.cli.setup.members:move",
     "cert": "rusd.cli.setup.cert:cert",
+    "config": "rusd.cli.ctl.cluster_settings:config",
     "status": "rusd.cli.ctl.status:status",
     "context": "rusd.cli.ctl.context:context",
     "demo": "rusd.cli.demo:demo",

@@ -6,6 +6,7 @@ import json
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, fields
+from decimal import Decimal
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -85,6 +86,16 @@ def _parse_days(text: str) -> float:
     if (seconds := go_literals.parse_days(text)) < 0:
         raise go_literals.OutOfRangeError
     return seconds
+
+
+def parse_size(text: str) -> int:
+    """Parses a number of bytes, such as 4096, 500MiB or 1.5GB. Raises ValueError."""
+    if match := re.fullmatch(r"([0-9]{1,19}(?:\.[0-9]+)?) ?(?:([KMGT])(I?))?B?", text.upper()):
+        number, letter, is_binary = match.groups()
+        power = "KMGT".index(letter) + 1 if letter else 0
+        if (size := int(Decimal(number) * (1024 if is_binary else 1000) ** power)) < 1 << 63:
+            return size
+    raise ValueError("expected a size such as 4096, 500MiB or 2GB")
 
 
 def _parse_clamped(text: str, *, signed: bool = True) -> int:

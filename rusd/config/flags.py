@@ -608,6 +608,8 @@ class Config(NamedTuple):
     """Seconds of history to keep; 0.0 when automatic compaction is off or by revision."""
     auto_compaction_revisions: int = 0
     """Revisions of history to keep; 0 when automatic compaction is off or periodic."""
+    has_retention_flag: bool = False
+    """Whether --auto-compaction-retention is given, which tells a chosen 0 from the default."""
     is_peer_url_detected: bool = False
     """Whether the advertised peer URL is the default route's address, which may change."""
     root_password: str = ""

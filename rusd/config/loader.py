@@ -125,6 +125,7 @@ def load(args: Sequence[str], environ: Mapping[str, str]) -> Config:
         notices=tuple(notices),
         auto_compaction_period=seconds,
         auto_compaction_revisions=revisions,
+        has_retention_flag="auto-compaction-retention" in values,
         is_peer_url_detected="initial-advertise-peer-urls" in detected,
         ignored=tuple(
             flag.name for flag in config.non_default_flags() if flag.support is FlagSupport.IGNORED

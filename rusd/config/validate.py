@@ -64,13 +64,14 @@ def _check_logging(config: Config) -> None:
     if "default" in outputs and len(outputs) > 1:
         raise ConfigError('--log-outputs: multi logoutput for "default" is not supported yet')
     files = [name for name in outputs if name not in _LOG_STREAMS]
-    _check_audit_log(config)
+    check_audit_log(config)
     rotates_only_audit_log = not files and config.audit_log not in ("", *_LOG_STREAMS)
     if config.enable_log_rotation and len(files) != 1 and not rotates_only_audit_log:
         raise ConfigError("--log-outputs requires a single file path with --enable-log-rotation")
 
 
-def _check_audit_log(config: Config) -> None:
+def check_audit_log(config: Config) -> None:
+    """Raises ConfigError if the audit log's flags contradict each other or the server log's."""
     if config.audit_log_prefixes and not config.audit_log:
         raise ConfigError("--audit-log-prefixes requires --audit-log")
     if config.audit_log in ("", "systemd/journal"):

@@ -4,12 +4,15 @@ revisions.
 
 import asyncio
 from collections import deque
+from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
+from rusd.config import Config
 from rusd.maintenance.job import MemberJob, Parts
 from rusd.node.proposal import ProposalWaiter
 from rusd.pb.rpc_pb2 import CompactionRequest
+from rusd.runtime.tasks import PeriodicTask
 from rusd.statemachine.entry import RequestKind
 
 _HOUR_S: Final = 3600.0
@@ -46,9 +49,10 @@ class PeriodicPolicy:
     once per hour if the period is longer.
     """
 
-    def __init__(self, period: float, now: float) -> None:
+    def __init__(self, period: float, now: float, previous: object = None) -> None:
         """`period` is how long old revisions are retained, in seconds. `now` is the event loop's
-        current time.
+        current time. If `previous` is a policy of this class, its samples are kept, so that a
+        changed retention takes effect without another full period of waiting.
         """
         self.interval = min(period, _HOUR_S) / 10
         self._period_s = period
@@ -56,6 +60,9 @@ class PeriodicPolicy:
         self._revision_samples: deque[_RevisionSample] = deque()
         self._compacted_at = now
         self._compacted_revision = 0
+        if isinstance(previous, PeriodicPolicy):
+            self._revision_samples = previous._revision_samples
+            self._compacted_at = previous._compacted_at
 
     def due_revision(self, now: float, revision: int) -> int:
         samples = self._revision_samples
@@ -109,16 +116,66 @@ class AutoCompactor(MemberJob):
     leader.
     """
 
-    def __init__(self, parts: Parts, policy: CompactionPolicy) -> None:
+    def __init__(
+        self,
+        parts: Parts,
+        policy: CompactionPolicy | None = None,
+        may_compact: Callable[[], bool] = lambda: True,
+    ) -> None:
+        """Without a `policy`, auto-compaction is off until `configure` turns it on. `may_compact`
+        returns whether the retention is known to be the cluster's.
+        """
         super().__init__(parts)
         self._policy = policy
+        self._may_compact = may_compact
+        self._retention = (0.0, 0)
         self._is_proposal_in_flight = False
-        self._every(
-            policy.interval, lambda: self.compact_if_due(self._loop.time()), run_at_start=True
-        )
+        self._is_started = False
+        self._timer: PeriodicTask | None = None
+
+    @property
+    def is_enabled(self) -> bool:
+        """Whether auto-compaction is on."""
+        return self._policy is not None
+
+    def configure(self, config: Config) -> None:
+        """Switches to the retention in `config`."""
+        seconds = config.auto_compaction_period
+        revisions = config.auto_compaction_revisions
+        if (seconds, revisions) == self._retention:
+            return
+        self._retention = seconds, revisions
+        if seconds:
+            self._policy = PeriodicPolicy(seconds, self._loop.time(), self._policy)
+        else:
+            self._policy = RevisionPolicy(revisions) if revisions else None
+        if self._is_started:
+            # This runs while an entry is applied, and the first step may propose another one.
+            self._loop.call_soon(self._restart_timer)
+
+    def start(self) -> None:
+        self._is_started = True
+        self._restart_timer()
+
+    def stop(self) -> None:
+        self._is_started = False
+        self._restart_timer()
+
+    def _restart_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.stop()
+        if self._is_started and self._policy is not None:
+            self._timer = PeriodicTask(
+                self._policy.interval,
+                lambda: self.compact_if_due(self._loop.time()),
+                run_at_start=True,
+            )
+            self._timer.start()
 
     def compact_if_due(self, now: float) -> None:
         """Proposes a compaction if one is due at loop time `now` and this member is the leader."""
+        if self._policy is None:
+            return
         keyspace = self._keyspace
         target = self._policy.due_revision(now, keyspace.revision)
         if not target:
@@ -132,6 +189,8 @@ class AutoCompactor(MemberJob):
         """Compacts ahead of schedule, as far as the retention permits. Used near the
         space quota.
         """
+        if self._policy is None:
+            return
         now = self._loop.time()
         keyspace = self._keyspace
         # Even if the database is near or over its space quota, the compaction must keep the history
@@ -144,6 +203,15 @@ class AutoCompactor(MemberJob):
         # Only the leader of a writable cluster proposes compactions. A standby copies those of its
         # source instead.
         if not (self._replica.is_leader and self._role.is_writable):
+            return
+        # Safety: this member's own retention may be shorter than the cluster's.
+        if not self._may_compact():
+            self._throttle.event(
+                "warn",
+                "retention-unknown",
+                "postponing auto compaction until all voters run this release and have reported "
+                "their retention",
+            )
             return
         self._is_proposal_in_flight = True
         self._log.info("starting auto compaction", revision=target)
@@ -160,7 +228,8 @@ class AutoCompactor(MemberJob):
         self._is_proposal_in_flight = False
         reason = failure.result()
         if reason is None:
-            self._policy.record_compaction(now, revision)
+            if self._policy is not None:
+                self._policy.record_compaction(now, revision)
             self._log.info("completed auto compaction", revision=revision)
         else:
             text = "failed auto compaction; will retry"

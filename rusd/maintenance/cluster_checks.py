@@ -4,7 +4,7 @@ work on responses that were already collected, and do no I/O.
 A check passes only if all the data that it needs is present. Otherwise it is reported as unknown.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from itertools import combinations, starmap
@@ -153,6 +153,7 @@ def diagnose(
     if reason := _why_hashes_are_incomplete(view, hashes):
         incomplete[DoctorCheck.HASHES] = reason
     findings += _check_hashes(view, hashes)
+    findings += _check_settings(states)
     if now_ms := responder_state(view).report.time:
         findings += _check_clocks(view)
         if DoctorCheck.BACKUP not in incomplete:
@@ -483,6 +484,25 @@ def _check_hashes(
                 f"{_DO_NOT_DELETE_DATA_ADVICE}. Save a snapshot of each member, then compare their "
                 "keys",
                 names.get(member, ""),
+            )
+
+
+def _check_settings(states: Iterable[MemberState]) -> Iterator[Finding]:
+    """Reports each setting to which the members' own flags give different values."""
+    values_by_name: dict[str, dict[str, str]] = {}
+    for state in states:
+        for setting in state.report.own_settings:
+            values_by_name.setdefault(setting.name, {})[display_name(state.member)] = setting.value
+    for name, values in values_by_name.items():
+        if len(set(values.values())) > 1:
+            listed = ", ".join(
+                f"{member} has {values[member] or 'none'}" for member in sorted(values)
+            )
+            yield Finding(
+                DoctorCheck.SETTINGS,
+                Severity.WARNING,
+                f"the members differ in --{name}: {listed}",
+                f"Run `rusd config set {name} VALUE`, or restart them with the same flag",
             )
 
 

@@ -46,6 +46,7 @@ class DoctorCheck(StrEnum):
     BACKUP = "backup"
     STANDBY = "standby"
     COMPACTION = "compaction"
+    SETTINGS = "settings"
     UPGRADE = "upgrade"
 
 

@@ -16,6 +16,7 @@ from rusd.auth.store import AuthStore
 from rusd.config import Config, ConfigError
 from rusd.config.file import read_entries
 from rusd.config.url import is_loopback_host
+from rusd.maintenance.cluster_settings import ClusterSettings
 from rusd.maintenance.diagnostics import (
     DiskReadingSource,
     DoctorCheck,
@@ -49,8 +50,15 @@ _MAX_UNCOMPACTED_AGE_S: Final = 24 * 3600
 class MemberChecks(MemberJob):
     """Lists the checks that belong to no other job."""
 
-    def __init__(self, parts: Parts, quota: SpaceQuotaMonitor, times: RevisionTimeIndex) -> None:
+    def __init__(
+        self,
+        parts: Parts,
+        settings: ClusterSettings,
+        quota: SpaceQuotaMonitor,
+        times: RevisionTimeIndex,
+    ) -> None:
         super().__init__(parts)
+        self._settings = settings
         self._quota = quota
         self._times = times
 
@@ -58,13 +66,14 @@ class MemberChecks(MemberJob):
         config = self._config
         membership = self._membership
         now = self._environment.time
+        settings = self._settings
         return [
             partial(check_history, self._replica.raw, membership),
             DiskReadingSource(DoctorCheck.QUARANTINE, partial(check_quarantine, config)),
             DiskReadingSource(DoctorCheck.RESTART, partial(check_config_file, config)),
             partial(check_fsync_flag, config),
             partial(check_space_quota, self._quota, self._role),
-            partial(check_compaction, config, self._keyspace, self._times, self._role, now),
+            lambda: check_compaction(settings.config, self._keyspace, self._times, self._role, now),
             partial(check_bootstrap_flags, config, membership),
             partial(check_peer_urls, config, self._peers, membership),
             partial(check_links, config, self._links, self._peers, membership),
@@ -196,7 +205,7 @@ def check_space_quota(quota: SpaceQuotaMonitor, role: ClusterRole) -> Iterator[F
         return
     usage = f"the database uses {size / quota.quota_bytes:.0%} of its quota"
     where = " on the source" if role.is_standby else ""
-    remedy = f"Delete keys and compact{where}, or raise --quota-backend-bytes"
+    remedy = f"Delete keys and compact{where}, or raise quota-backend-bytes with `rusd config set`"
     if excess := quota.excess_bytes():
         message = f"{usage}; {excess / (1 << 20):.1f} MiB must be freed before writes resume"
         yield Finding(DoctorCheck.QUOTA, Severity.CRITICAL, message, remedy)
@@ -237,8 +246,8 @@ def check_compaction(
         DoctorCheck.COMPACTION,
         Severity.WARNING,
         f"auto-compaction is off and {evidence}, so the database grows until it reaches its quota",
-        "Set --auto-compaction-retention=1h to keep one hour of history, unless kube-apiserver "
-        "uses this cluster: that starts to compact within ten minutes",
+        "Run `rusd config set auto-compaction-retention 1h` to keep one hour of history, unless "
+        "kube-apiserver uses this cluster: that starts to compact within ten minutes",
     )
 
 

@@ -94,7 +94,7 @@ class SpaceQuotaMonitor:
         self._log = log
         self._alarms = alarms
         self._counters = keyspace.counters
-        self.quota_bytes = sys.maxsize if quota_bytes < 0 else configured_space_quota(quota_bytes)
+        self.quota_bytes = 0
         self.on_near_quota: list[Callable[[], None]] = []
         """Called whenever a check finds the database near or over the quota."""
         self._next_check_bytes = 0
@@ -102,6 +102,12 @@ class SpaceQuotaMonitor:
         0 means after the next put.
         """
         self._last_put_count = self._counters.puts
+        self.set_quota(quota_bytes)
+
+    def set_quota(self, quota_bytes: int) -> None:
+        """Changes the quota, which is checked after the next put. See `__init__` for the value."""
+        self.quota_bytes = sys.maxsize if quota_bytes < 0 else configured_space_quota(quota_bytes)
+        self._next_check_bytes = 0
 
     def check(self) -> None:
         """Checks the database size if that is due. Call it after each applied entry.
@@ -147,7 +153,7 @@ class SpaceQuotaMonitor:
                     size=size,
                     quota=self.quota_bytes,
                     advice="delete keys and compact; the member then defragments and clears the "
-                    "alarm. Or restart with a larger --quota-backend-bytes",
+                    "alarm. Or raise quota-backend-bytes with `rusd config set`",
                 )
                 self._raise_alarm()
 

@@ -1,4 +1,5 @@
 from rusd.pb import rpc_pb2 as _rpc_pb2
+from rusd.pb import settings_pb2 as _settings_pb2
 from rusd.pb import standby_pb2 as _standby_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf import descriptor as _descriptor
@@ -113,7 +114,7 @@ class Finding(_message.Message):
     def __init__(self, check: _Optional[str] = ..., severity: _Optional[str] = ..., member: _Optional[str] = ..., message: _Optional[str] = ..., remedy: _Optional[str] = ...) -> None: ...
 
 class Report(_message.Message):
-    __slots__ = ("rusd_version", "level", "finalizes_in", "remediations", "findings", "checks", "time", "last_backup", "archive", "interpreted", "standby", "elections", "disconnected_seconds", "uptime_seconds", "loop_cpu_seconds", "memory_bytes", "memory_limit_bytes", "extensions", "incomplete_checks", "instance_id", "certificate_expiry")
+    __slots__ = ("rusd_version", "level", "finalizes_in", "remediations", "findings", "checks", "time", "last_backup", "archive", "interpreted", "standby", "elections", "disconnected_seconds", "uptime_seconds", "loop_cpu_seconds", "memory_bytes", "memory_limit_bytes", "extensions", "incomplete_checks", "instance_id", "certificate_expiry", "own_settings")
     class DisconnectedSecondsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -149,6 +150,7 @@ class Report(_message.Message):
     INCOMPLETE_CHECKS_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_ID_FIELD_NUMBER: _ClassVar[int]
     CERTIFICATE_EXPIRY_FIELD_NUMBER: _ClassVar[int]
+    OWN_SETTINGS_FIELD_NUMBER: _ClassVar[int]
     rusd_version: str
     level: int
     finalizes_in: int
@@ -170,7 +172,8 @@ class Report(_message.Message):
     incomplete_checks: _containers.ScalarMap[str, str]
     instance_id: int
     certificate_expiry: int
-    def __init__(self, rusd_version: _Optional[str] = ..., level: _Optional[int] = ..., finalizes_in: _Optional[int] = ..., remediations: _Optional[_Iterable[_Union[RemediationEvent, _Mapping]]] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., checks: _Optional[_Iterable[str]] = ..., time: _Optional[int] = ..., last_backup: _Optional[int] = ..., archive: _Optional[_Union[Archive, _Mapping]] = ..., interpreted: _Optional[bool] = ..., standby: _Optional[_Union[_standby_pb2.StatusResponse, _Mapping]] = ..., elections: _Optional[_Iterable[_Union[Election, _Mapping]]] = ..., disconnected_seconds: _Optional[_Mapping[int, float]] = ..., uptime_seconds: _Optional[float] = ..., loop_cpu_seconds: _Optional[float] = ..., memory_bytes: _Optional[int] = ..., memory_limit_bytes: _Optional[int] = ..., extensions: _Optional[_Iterable[str]] = ..., incomplete_checks: _Optional[_Mapping[str, str]] = ..., instance_id: _Optional[int] = ..., certificate_expiry: _Optional[int] = ...) -> None: ...
+    own_settings: _containers.RepeatedCompositeFieldContainer[_settings_pb2.Setting]
+    def __init__(self, rusd_version: _Optional[str] = ..., level: _Optional[int] = ..., finalizes_in: _Optional[int] = ..., remediations: _Optional[_Iterable[_Union[RemediationEvent, _Mapping]]] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., checks: _Optional[_Iterable[str]] = ..., time: _Optional[int] = ..., last_backup: _Optional[int] = ..., archive: _Optional[_Union[Archive, _Mapping]] = ..., interpreted: _Optional[bool] = ..., standby: _Optional[_Union[_standby_pb2.StatusResponse, _Mapping]] = ..., elections: _Optional[_Iterable[_Union[Election, _Mapping]]] = ..., disconnected_seconds: _Optional[_Mapping[int, float]] = ..., uptime_seconds: _Optional[float] = ..., loop_cpu_seconds: _Optional[float] = ..., memory_bytes: _Optional[int] = ..., memory_limit_bytes: _Optional[int] = ..., extensions: _Optional[_Iterable[str]] = ..., incomplete_checks: _Optional[_Mapping[str, str]] = ..., instance_id: _Optional[int] = ..., certificate_expiry: _Optional[int] = ..., own_settings: _Optional[_Iterable[_Union[_settings_pb2.Setting, _Mapping]]] = ...) -> None: ...
 
 class Archive(_message.Message):
     __slots__ = ("url", "complete_until", "since", "size", "recovery_point_age_ms", "failure", "member_failure", "timeline", "index", "revision", "check_age_ms", "last_base", "encrypted", "unrestorable", "needs_base")

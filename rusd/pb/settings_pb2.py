@@ -14,7 +14,7 @@ from google.protobuf.internal import builder as _builder
 from rusd.pb import rpc_pb2 as rpc__pb2
 
 
-DESCRIPTOR = POOL.AddSerializedFile(b'\n\x0esettings.proto\x12\x04rusd\x1a\trpc.proto\"/\n\x10\x43onfigSetRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t\"\"\n\x12\x43onfigUnsetRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x13\n\x11\x43onfigShowRequest\"_\n\x0e\x43onfigResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x1f\n\x08settings\x18\x02 \x03(\x0b\x32\r.rusd.Setting\"\x95\x01\n\x07Setting\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t\x12$\n\x06origin\x18\x03 \x01(\x0e\x32\x14.rusd.Setting.Origin\x12\x10\n\x08replaced\x18\x04 \x01(\t\"5\n\x06Origin\x12\n\n\x06MEMBER\x10\x00\x12\t\n\x05\x46LAGS\x10\x01\x12\x07\n\x03SET\x10\x02\x12\x0b\n\x07\x44\x45\x46\x41ULT\x10\x03\"P\n\rSettingChange\x12\x1f\n\x08\x65xpected\x18\x01 \x01(\x0b\x32\r.rusd.Setting\x12\x1e\n\x07setting\x18\x02 \x01(\x0b\x32\r.rusd.Setting\"!\n\x0c\x46lagsRequest\x12\x11\n\twants_all\x18\x01 \x01(\x08\"\x8e\x01\n\x0bMemberFlags\x12\x0b\n\x03url\x18\x01 \x01(\t\x12\x0e\n\x06key_id\x18\x02 \x01(\x0c\x12\x0c\n\x04keep\x18\x03 \x01(\x01\x12\x15\n\rbase_interval\x18\x04 \x01(\x01\x12\x0e\n\x06verify\x18\x05 \x01(\x08\x12\x0f\n\x07has_all\x18\x0e \x01(\x08\x12\x1c\n\x05\x66lags\x18\x0f \x03(\x0b\x32\r.rusd.Setting2\xad\x01\n\x06\x43onfig\x12\x33\n\x03Set\x12\x16.rusd.ConfigSetRequest\x1a\x14.rusd.ConfigResponse\x12\x37\n\x05Unset\x12\x18.rusd.ConfigUnsetRequest\x1a\x14.rusd.ConfigResponse\x12\x35\n\x04Show\x12\x17.rusd.ConfigShowRequest\x1a\x14.rusd.ConfigResponseb\x06proto3')
+DESCRIPTOR = POOL.AddSerializedFile(b'\n\x0esettings.proto\x12\x04rusd\x1a\trpc.proto\"/\n\x10\x43onfigSetRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t\"\"\n\x12\x43onfigUnsetRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x13\n\x11\x43onfigShowRequest\"_\n\x0e\x43onfigResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x1f\n\x08settings\x18\x02 \x03(\x0b\x32\r.rusd.Setting\"\xa3\x01\n\x07Setting\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t\x12$\n\x06origin\x18\x03 \x01(\x0e\x32\x14.rusd.Setting.Origin\x12\x10\n\x08replaced\x18\x04 \x01(\t\"C\n\x06Origin\x12\n\n\x06MEMBER\x10\x00\x12\t\n\x05\x46LAGS\x10\x01\x12\x07\n\x03SET\x10\x02\x12\x0b\n\x07\x44\x45\x46\x41ULT\x10\x03\x12\x0c\n\x08RELEASED\x10\x04\"P\n\rSettingChange\x12\x1f\n\x08\x65xpected\x18\x01 \x01(\x0b\x32\r.rusd.Setting\x12\x1e\n\x07setting\x18\x02 \x01(\x0b\x32\r.rusd.Setting\"!\n\x0c\x46lagsRequest\x12\x11\n\twants_all\x18\x01 \x01(\x08\"\x8e\x01\n\x0bMemberFlags\x12\x0b\n\x03url\x18\x01 \x01(\t\x12\x0e\n\x06key_id\x18\x02 \x01(\x0c\x12\x0c\n\x04keep\x18\x03 \x01(\x01\x12\x15\n\rbase_interval\x18\x04 \x01(\x01\x12\x0e\n\x06verify\x18\x05 \x01(\x08\x12\x0f\n\x07has_all\x18\x0e \x01(\x08\x12\x1c\n\x05\x66lags\x18\x0f \x03(\x0b\x32\r.rusd.Setting2\xad\x01\n\x06\x43onfig\x12\x33\n\x03Set\x12\x16.rusd.ConfigSetRequest\x1a\x14.rusd.ConfigResponse\x12\x37\n\x05Unset\x12\x18.rusd.ConfigUnsetRequest\x1a\x14.rusd.ConfigResponse\x12\x35\n\x04Show\x12\x17.rusd.ConfigShowRequest\x1a\x14.rusd.ConfigResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -30,15 +30,15 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CONFIGRESPONSE']._serialized_start=141
   _globals['_CONFIGRESPONSE']._serialized_end=236
   _globals['_SETTING']._serialized_start=239
-  _globals['_SETTING']._serialized_end=388
+  _globals['_SETTING']._serialized_end=402
   _globals['_SETTING_ORIGIN']._serialized_start=335
-  _globals['_SETTING_ORIGIN']._serialized_end=388
-  _globals['_SETTINGCHANGE']._serialized_start=390
-  _globals['_SETTINGCHANGE']._serialized_end=470
-  _globals['_FLAGSREQUEST']._serialized_start=472
-  _globals['_FLAGSREQUEST']._serialized_end=505
-  _globals['_MEMBERFLAGS']._serialized_start=508
-  _globals['_MEMBERFLAGS']._serialized_end=650
-  _globals['_CONFIG']._serialized_start=653
-  _globals['_CONFIG']._serialized_end=826
+  _globals['_SETTING_ORIGIN']._serialized_end=402
+  _globals['_SETTINGCHANGE']._serialized_start=404
+  _globals['_SETTINGCHANGE']._serialized_end=484
+  _globals['_FLAGSREQUEST']._serialized_start=486
+  _globals['_FLAGSREQUEST']._serialized_end=519
+  _globals['_MEMBERFLAGS']._serialized_start=522
+  _globals['_MEMBERFLAGS']._serialized_end=664
+  _globals['_CONFIG']._serialized_start=667
+  _globals['_CONFIG']._serialized_end=840
 # @@protoc_insertion_point(module_scope)

@@ -42,10 +42,12 @@ class Setting(_message.Message):
         FLAGS: _ClassVar[Setting.Origin]
         SET: _ClassVar[Setting.Origin]
         DEFAULT: _ClassVar[Setting.Origin]
+        RELEASED: _ClassVar[Setting.Origin]
     MEMBER: Setting.Origin
     FLAGS: Setting.Origin
     SET: Setting.Origin
     DEFAULT: Setting.Origin
+    RELEASED: Setting.Origin
     NAME_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_FIELD_NUMBER: _ClassVar[int]

@@ -140,8 +140,8 @@ class PeerMethod(IntEnum):
     REPLACE = 13
     """A member with corrupt data requests that the leader replace it with a learner."""
     ARCHIVE_FLAGS = 14
-    """Returns the continuous backup (archive) settings from the member's command-line flags
-    (`archive.proto`).
+    """Returns what the member's flags choose for the cluster's settings (`settings.proto`). Before
+    0.5.0, those were only the archive's.
     """
     ARCHIVE_STATUS = 15
     """Returns the leader's status of continuous backup (archiving)."""

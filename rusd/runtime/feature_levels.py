@@ -57,6 +57,16 @@ FEATURE_MIN_LEVELS: Final[Mapping[str, int]] = {
     "value rusd.Setting.origin.FLAGS": 4,
     "value rusd.Setting.origin.SET": 4,
     "value rusd.Setting.origin.DEFAULT": 4,
+    "value rusd.Setting.origin.RELEASED": 4,
+    # Older versions ignore this request field, and are never sent the response's last two fields.
+    "field rusd.FlagsRequest.wants_all": 1,
+    "field rusd.MemberFlags.url": 1,
+    "field rusd.MemberFlags.key_id": 1,
+    "field rusd.MemberFlags.keep": 1,
+    "field rusd.MemberFlags.base_interval": 1,
+    "field rusd.MemberFlags.verify": 1,
+    "field rusd.MemberFlags.has_all": 1,
+    "field rusd.MemberFlags.flags": 1,
     # Older versions ignore the proofs of members' keys, and are never asked for one.
     "refusal UNTRUSTED_KEY": 1,
     "frame PROOF": 1,

@@ -111,7 +111,16 @@ class Consensus:
         self._create_replication(storage)
         self._create_write_path(storage, limits, status_of)
         self._create_read_path(storage, timeout_s)
-        self.settings = ClusterSettings(storage.applier, self.proposer)
+        self.settings = ClusterSettings(
+            config=config,
+            applier=storage.applier,
+            replica=self.replica,
+            proposer=self.proposer,
+            reads=self.read_index,
+            peers=self.peers,
+            environment=environment,
+            log=self._log,
+        )
         self._create_leadership(config, storage, timeout_s)
         self._create_outage_monitor(config, storage)
         self._create_membership_changer(config, storage, timeout_s)

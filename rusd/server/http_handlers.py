@@ -22,13 +22,19 @@ def client_http_handler(
     """
     gateway = None
     if config.enable_grpc_gateway:
-        gateway = JsonGateway(
+        json_gateway = JsonGateway(
             gateway_routes(services.rpcs.values()),
             services.local_channel,
             ThreadPoolExecutor(1, thread_name_prefix="gateway"),
             config.max_request_bytes + GRPC_OVERHEAD_BYTES,
             config.max_txn_ops,
-        ).handle
+        )
+        services.settings.follow(
+            lambda current: json_gateway.set_limits(
+                current.max_request_bytes + GRPC_OVERHEAD_BYTES, current.max_txn_ops
+            )
+        )
+        gateway = json_gateway.handle
     return HostAndCorsFilter(config.host_whitelist, config.cors, gateway, pages, _own_names(config))
 
 

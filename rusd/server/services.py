@@ -9,6 +9,7 @@ from rusd.api.auth import AuthService
 from rusd.api.authenticator import Authenticator
 from rusd.api.bug_report import diagnostics_rpc
 from rusd.api.cluster import ClusterService
+from rusd.api.cluster_settings import ConfigService
 from rusd.api.election import ElectionService
 from rusd.api.grpc_health import HealthService
 from rusd.api.http.health import HealthChecks
@@ -34,6 +35,7 @@ from rusd.auth.password_hasher import (
 from rusd.backup.producer import MAX_OPEN_BACKUPS, BackupProducer
 from rusd.config import Config
 from rusd.maintenance.lost_history import describe_lost_history
+from rusd.maintenance.space_quota import configured_space_quota
 from rusd.node.after_entry import AfterEntryPhase
 from rusd.node.read_barrier import ReadScope
 from rusd.pb.overview_pb2 import Report
@@ -95,6 +97,8 @@ class Services:
         self._create_admission(storage, consensus, dispatcher)
         self._create_cluster_status(storage, consensus)
         self.prefix_quotas = PrefixQuotaService(self.pipeline)
+        self.settings = consensus.settings
+        self.settings.follow(self._apply_settings)
         self._replica.on_divergence.append(self._on_divergence)
         self.rpcs = {rpc.path: rpc for rpc in self._core_rpcs(storage, consensus)}
         """All RPCs by path: etcd's, the gRPC health service's, rusd's own and the extensions'."""
@@ -102,6 +106,11 @@ class Services:
             self._add_extension_rpcs(extension.serve(self))
         self.authenticator.register({path: rpc.access for path, rpc in self.rpcs.items()})
         self.methods = [rpc.bind(self.pipeline) for rpc in self.rpcs.values()]
+
+    def _apply_settings(self, config: Config) -> None:
+        self.kv.set_limits(config.max_request_bytes, config.max_txn_ops)
+        self.watch.max_response_bytes = config.max_request_bytes + GRPC_OVERHEAD_BYTES
+        self.maintenance.quota_bytes = configured_space_quota(config.quota_backend_bytes)
 
     def _add_extension_rpcs(self, rpcs: Sequence[Rpc]) -> None:
         for rpc in rpcs:
@@ -265,6 +274,7 @@ class Services:
                 self._log,
             ).rpcs(),
             *self.prefix_quotas.rpcs(),
+            *ConfigService(consensus.settings, consensus.headers).rpcs(),
             *self._locks.rpcs(),
             *self._elections.rpcs(),
             *self._health.rpcs(),
@@ -272,6 +282,7 @@ class Services:
 
     def _report_extensions(self, into: Report) -> None:
         into.extensions.extend(self._config.extensions)
+        into.own_settings.extend(self.settings.own_values())
         for extension in self._member.extensions:
             extension.report(into)
 

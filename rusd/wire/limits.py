@@ -8,10 +8,12 @@ MIB = 1024 * 1024
 TLS_HANDSHAKE_TIMEOUT_S: Final = 10.0
 
 
-@dataclass(frozen=True)
+@dataclass
 class ServerLimits:
     """Limits that apply to every client connection of a server. Sizes are in bytes, and times in
     seconds.
+
+    Only `max_message_bytes` and `max_http1_body_bytes` may change while the server runs.
     """
 
     max_message_bytes: int = 1572864 + 512 * KIB

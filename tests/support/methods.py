@@ -16,6 +16,7 @@ from rusd.pb import (
     overview_pb2,
     quota_pb2,
     rpc_pb2,
+    settings_pb2,
     standby_pb2,
 )
 
@@ -65,6 +66,7 @@ METHODS: Final = {
         insight_pb2,
         overview_pb2,
         quota_pb2,
+        settings_pb2,
         standby_pb2,
     )
     for service in file.DESCRIPTOR.services_by_name.values()

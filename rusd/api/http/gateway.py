@@ -75,6 +75,11 @@ class JsonGateway:
         self._loop = asyncio.get_running_loop()
         self._encodings = Scheduler()
 
+    def set_limits(self, max_message_bytes: int, max_txn_ops: int) -> None:
+        """Changes the limits for the requests that arrive from now on."""
+        self._max_message_bytes = max_message_bytes
+        self._max_txn_ops = max_txn_ops
+
     def handle(self, request: HttpRequest, exchange: HttpExchange) -> None:
         """Translates one HTTP request into a gRPC call, and writes its result to `exchange`."""
         upgraded: Http1Exchange | None = None

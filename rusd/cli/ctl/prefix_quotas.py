@@ -3,11 +3,9 @@
 The module also provides the data and notes of `rusd doctor` about prefixes.
 """
 
-import re
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from decimal import Decimal
 from typing import Any, Final, Literal, cast
 
 import click
@@ -20,6 +18,7 @@ from rusd.cli.ctl.flags import UINT, CtlFlagType, flag, switch
 from rusd.cli.ctl.insight import USAGE_METHOD, format_columns
 from rusd.cli.ctl.session import CommandSession
 from rusd.client.methods import Method
+from rusd.config.flag_types import parse_size
 from rusd.pb import quota_pb2 as pb
 from rusd.pb.insight_pb2 import Grouping, UsageRequest
 from rusd.runtime.replicated_rules import KEY_DELIMITER
@@ -40,16 +39,6 @@ _TITLES: Final = ("USED", "SIZE", "MAX SIZE", "KEYS", "MAX KEYS", "PREFIX")
 _LIMIT_FIELDS: Final[tuple[Literal["max_bytes", "max_keys"], ...]] = ("max_bytes", "max_keys")
 _NO_LIMIT: Final = "none"
 _YES_FLAG: Final = switch("yes", "Do not prompt for confirmation.")
-
-
-def _parse_size(text: str) -> int:
-    """Parses a number of bytes, such as 4096, 500MiB or 1.5GB. Raises ValueError."""
-    if match := re.fullmatch(r"([0-9]{1,19}(?:\.[0-9]+)?) ?(?:([KMGT])(I?))?B?", text.upper()):
-        number, letter, is_binary = match.groups()
-        power = _UNIT_LETTERS.index(letter) + 1 if letter else 0
-        if (size := int(Decimal(number) * (1024 if is_binary else 1000) ** power)) < 1 << 63:
-            return size
-    raise ValueError("expected a size such as 4096, 500MiB or 2GB")
 
 
 def _limit_type(name: str, parse: Callable[[str], int]) -> CtlFlagType:
@@ -167,7 +156,7 @@ def _confirm_change(
     "[options] <prefix>",
     flag(
         "max-bytes",
-        _limit_type("size", _parse_size),
+        _limit_type("size", parse_size),
         None,
         "Limit on the total size of the live keys and their values, such as 500MiB, or none.",
     ),

@@ -1,9 +1,9 @@
 """Coordinates the cluster's continuous backup archive. This runs on every member.
 
-Members agree on the settings (`agreement.py`), record commit times, and keep unarchived history
-(`history_hold.py`). The leader writes the archive (`leader.py`), and followers copy its status
-(`status_relay.py`) and test whether they could take over. A cluster without an archive runs no task
-here, and loads none of the optional packages.
+The settings come from `rusd.maintenance.cluster_settings`. Members record commit times, and keep
+unarchived history (`history_hold.py`). The leader writes the archive (`leader.py`), and followers
+copy its status (`status_relay.py`) and test whether they could take over. A cluster without an
+archive runs no task here, and loads none of the optional packages.
 """
 
 import asyncio
@@ -12,21 +12,21 @@ from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from math import inf
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from rusd.config import Config, ConfigError
-from rusd.extensions.archive.agreement import SettingsAgreement
 from rusd.extensions.archive.clock import WallClocks
 from rusd.extensions.archive.context import ArchiveContext, StoreClient
 from rusd.extensions.archive.errors import ArchiveError, ConflictError
 from rusd.extensions.archive.history_hold import HistoryHold
 from rusd.extensions.archive.objectstore.connect import check_settings
 from rusd.extensions.archive.objectstore.interface import StoreError
-from rusd.extensions.archive.settings import DISABLED_URL
 from rusd.extensions.archive.status import ArchiveStatus
 from rusd.extensions.archive.status_relay import StatusRelay
 from rusd.extensions.archive.writer_lock import WriterLock
 from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
+from rusd.maintenance.setting_table import ARCHIVE_URL, NO_ARCHIVE
 from rusd.node.leadership.policy import LeadershipPolicy
 from rusd.node.leadership.ranking import TransferReason
 from rusd.node.linearizable_read import UNCONFIRMED_READ_ERRORS
@@ -35,6 +35,7 @@ from rusd.pb.overview_pb2 import Archive
 from rusd.runtime.backoff import Backoff
 from rusd.runtime.tasks import BackgroundTasks, repeat, wait_until
 from rusd.runtime.version_guard import VersionMismatchError, import_same_version
+from rusd.storage.quarantine import is_own_archive, is_quarantined_data, record_own_archive
 
 if TYPE_CHECKING:
     from rusd.extensions.archive.codec import Keyring
@@ -75,7 +76,7 @@ def load_keyring(config: Config) -> "Keyring | None":
 
     Returns None if the member has neither an archive URL nor a key file. Raises ConfigError.
     """
-    has_url = config.archive_url not in ("", DISABLED_URL)
+    has_url = config.archive_url not in ("", NO_ARCHIVE)
     if not has_url and not config.archive_key_file:
         return None
     if config.archive_base_interval <= 0:
@@ -112,9 +113,12 @@ class Archiver:
         self._now = context.environment.now
         self._time = context.environment.time
         self._keyring = keyring
-        self._agreement = SettingsAgreement(config, keyring.keys[0].id if keyring else b"", context)
+        self._config = config
+        self._cluster_settings = context.cluster_settings
+        self._cluster_settings.archive_key_id = keyring.keys[0].id if keyring else b""
+        self._cluster_settings.validators[ARCHIVE_URL] = self._validate_url
         self._relay = StatusRelay(context, self.report, self._can_write)
-        self._hold = HistoryHold(config, context)
+        self._hold = HistoryHold(context)
         self._lock = WriterLock(context)
         self._has_agreed = False
         """Whether this member has seen the archive agree with its cluster since it started."""
@@ -157,9 +161,50 @@ class Archiver:
         """Starts the background archiving tasks. If no archive is configured, they start as soon as
         one is.
         """
-        self._agreement.disable_if_quarantined()
+        self._disable_if_quarantined()
         self._is_started = True
         self._on_change()
+
+    def _disable_if_quarantined(self) -> None:
+        """Turns the archive off if quarantined data runs as a cluster of its own, without flags."""
+        config = self._config
+        url = self.settings.url
+        data_dir = Path(config.data_dir)
+        is_alone = self._replica.raw.conf_state.voters == (self._replica.id,)
+        is_quarantined = is_quarantined_data(data_dir)
+        if is_quarantined and config.archive_url:
+            record_own_archive(data_dir, config.archive_url)
+        if (
+            url
+            and not config.archive_url
+            and (config.force_new_cluster or is_alone)
+            and is_quarantined
+            and not is_own_archive(data_dir, url)
+        ):
+            # Safety: quarantined data carries its cluster's archive settings. As a cluster of its
+            # own, it would add a timeline with stale or corrupt data to that cluster's archive.
+            self._cluster_settings.disown_archive()
+            self._log.warn(
+                "turning the archive off, because this data comes from quarantine; to back it up,"
+                " pass --archive-url",
+                url=url,
+            )
+
+    async def _validate_url(self, url: str) -> None:
+        """Raises ValueError if `rusd config set` must reject `url`."""
+        data_dir = Path(self._config.data_dir)
+
+        def check() -> None:
+            check_settings(url)
+            # The operator chooses this archive for this data, as with `--archive-url`.
+            if is_quarantined_data(data_dir):
+                record_own_archive(data_dir, url)
+
+        if url != NO_ARCHIVE:
+            try:
+                await self._context.run_in_thread(check)
+            except StoreError as error:
+                raise ValueError(str(error)) from None
 
     async def wait_until_compared(self) -> None:
         """Waits briefly until the leader has compared the archive with the cluster's history, so
@@ -172,14 +217,9 @@ class Archiver:
                     await self._context.reads.confirm()
 
     def _on_change(self) -> None:
-        is_needed = self.settings.url or self._agreement.differing_flags
+        is_needed = self.settings.url or self._cluster_settings.wanted_archive_url
         if self._is_started and is_needed and not self._tasks:
-            for job in (
-                self._agreement.run,
-                self._record_commit_time,
-                self._run_role,
-                self._supervise,
-            ):
+            for job in (self._record_commit_time, self._run_role, self._supervise):
                 self._tasks.start(repeat(job, self._pause_after))
 
     def _on_became_leader(self) -> None:
@@ -205,12 +245,11 @@ class Archiver:
         knows it; None if no archive is configured.
         """
         settings = self.settings
-        flags = self._agreement.requested
         if not settings.url:
-            if flags.url in ("", DISABLED_URL):
+            if not (url := self._cluster_settings.wanted_archive_url):
                 return None
             failure = "the members have not agreed on its settings yet"
-            return Archive(url=flags.url, failure=failure)
+            return Archive(url=url, failure=failure)
         if self._session is not None:
             self._session.update_status()
         report = self._status.encode(
@@ -227,7 +266,7 @@ class Archiver:
 
     def findings(self) -> Iterator[Finding]:
         """Yields `rusd doctor` findings for archive problems on this member, such as missing object
-        store access or ignored flags. `report` covers cluster-wide failures.
+        store access. `report` covers cluster-wide failures.
         """
         if self._local_failure:
             yield Finding(
@@ -237,7 +276,6 @@ class Archiver:
                 "Give it the same packages, credentials and --archive-key-file as the other "
                 "members. Until then, it yields leadership when it can",
             )
-        yield from self._agreement.findings()
         if self._session is not None:
             yield from self._session.findings()
 
@@ -314,22 +352,23 @@ class Archiver:
             raise ArchiveError(
                 "the archive is encrypted, and this member lacks the key: set --archive-key-file"
             )
-        if not settings.key_id and self._agreement.requested.key_id:
+        if not settings.key_id and self._cluster_settings.archive_key_id:
             raise ArchiveError("it has a key, and the cluster has not started to encrypt yet")
         if self._client is None or self._client.url != settings.url:
             if self._client is not None:
                 self._client.close()
-            # A `file://` URL names a directory. Create that directory only if this member's own
-            # flag names it, and the cluster's current timeline (its archived history) is not stored
-            # there. If the timeline is stored there, the directory has existed before, so its
-            # absence means that its volume is not mounted.
-            may_create = self._agreement.requested.url == settings.url != self._context.timeline.url
+            # A `file://` URL names a directory. Create that directory only if this member's flag or
+            # a stored setting names it, and the cluster's current timeline (its archived history)
+            # is not stored there. If the timeline is stored there, the directory has existed
+            # before, so its absence means that its volume is not mounted.
+            wanted_url = self._cluster_settings.wanted_archive_url
+            may_create = wanted_url == settings.url != self._context.timeline.url
             self._client = StoreClient(self._context, settings.url, may_create)
         return self._client, keyring
 
     async def _lead(self, settings: pb.Settings) -> None:
-        if not self._agreement.is_settled:
-            await self._agreement.attempted.wait()
+        if not self._cluster_settings.is_archive_settled:
+            await self._cluster_settings.attempted.wait()
         if self._local_failure and not self._replica.is_only_voter:
             # This member is the leader, but has recently been unable to use the archive, perhaps
             # because it sees a different store at the URL. Wait before writing, so that leadership
@@ -481,7 +520,7 @@ class Archiver:
 
     async def stop(self) -> None:
         """Archives what this member has applied, within `_FLUSH_TIMEOUT_S`, and stops the tasks."""
-        if self._tasks and self.settings.url and self._agreement.is_settled:
+        if self._tasks and self.settings.url and self._cluster_settings.is_archive_settled:
             errors: list[str] = []
             try:
                 async with asyncio.timeout(_FLUSH_TIMEOUT_S):

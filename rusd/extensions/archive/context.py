@@ -13,6 +13,7 @@ from rusd.extensions.archive.clock import CommitTimes
 from rusd.extensions.archive.errors import ArchiveError
 from rusd.extensions.archive.limits import ArchiveLimits
 from rusd.extensions.archive.objectstore.interface import ObjectStore, StoreError
+from rusd.maintenance.cluster_settings import ClusterSettings
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.node.environment import Environment
 from rusd.node.linearizable_read import ReadIndexBatcher
@@ -67,6 +68,7 @@ class ArchiveContext:
     """The archive's Raft-replicated state: the cluster's archive settings and the current
     timeline.
     """
+    cluster_settings: ClusterSettings
     feature_level: FeatureLevel
     engine: Engine
     peers: PeerTransport

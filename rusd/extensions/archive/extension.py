@@ -15,8 +15,8 @@ from rusd.extensions.archive.metrics import archive_families
 from rusd.extensions.archive.objectstore import connect
 from rusd.extensions.archive.query_client import QueryClient
 from rusd.extensions.archive.service import ArchiveQueryService
-from rusd.extensions.archive.settings import DISABLED_URL
 from rusd.maintenance.diagnostics import Finding
+from rusd.maintenance.setting_table import NO_ARCHIVE
 from rusd.node.environment import Environment
 from rusd.pb.overview_pb2 import Report
 from rusd.runtime.log import Logger
@@ -56,7 +56,7 @@ class ArchiveExtension(Extension):
     async def check_bootstrap(self, environment: Environment) -> str:
         url = self.config.archive_url
         # An empty standby serves nothing until it has copied its source.
-        if url in ("", DISABLED_URL) or self.config.standby_of:
+        if url in ("", NO_ARCHIVE) or self.config.standby_of:
             return ""
         from rusd.extensions.archive.witness import BootstrapWitness
 
@@ -72,6 +72,7 @@ class ArchiveExtension(Extension):
             auth_store=state.auth_store,
             role=state.role,
             replicated_state=state.archive,
+            cluster_settings=node.settings,
             feature_level=state.feature_level,
             alarms=state.alarms,
             engine=state.engine,

@@ -8,7 +8,6 @@ errors for compacted revisions.
 A failing backup must not stop the cluster, so the hold ends when the history needs too much space.
 """
 
-from rusd.config import Config
 from rusd.extensions.archive.context import ArchiveContext
 from rusd.extensions.archive.status import ArchiveStatus
 from rusd.maintenance.space_quota import NEAR_QUOTA_FRACTION, configured_space_quota
@@ -19,9 +18,8 @@ from rusd.pb.rpc_pb2 import NOSPACE
 class HistoryHold:
     """Sets `Keyspace.held`. Until it knows the archive's status, it holds all history."""
 
-    def __init__(self, config: Config, context: ArchiveContext) -> None:
+    def __init__(self, context: ArchiveContext) -> None:
         self._context = context
-        self._quota_bytes = configured_space_quota(config.quota_backend_bytes)
         self._archived = HeldHistory(0, 0)
         self._written_bytes = context.keyspace.counters.written_bytes
         """The value of `KeyspaceCounters.written_bytes` when `_archived` last changed."""
@@ -41,9 +39,10 @@ class HistoryHold:
     def _has_space(self) -> bool:
         context = self._context
         unarchived_bytes = context.keyspace.counters.written_bytes - self._written_bytes
+        quota_bytes = configured_space_quota(context.cluster_settings.config.quota_backend_bytes)
         return not (
             unarchived_bytes > context.spool_limit_bytes
             or NOSPACE in context.alarms
             or context.replica.disk_full_error
-            or 0 < NEAR_QUOTA_FRACTION * self._quota_bytes < context.engine.live_size()
+            or 0 < NEAR_QUOTA_FRACTION * quota_bytes < context.engine.live_size()
         )

@@ -50,7 +50,7 @@ from rusd.extensions.archive.objectstore.interface import ByteWriter, StoreError
 from rusd.extensions.archive.payload import decode_changes, decode_events
 from rusd.mvcc.store.encoding import U64
 from rusd.mvcc.store.events import Record
-from rusd.mvcc.store.metadata import COMPACTED_ROW
+from rusd.mvcc.store.metadata import COMPACTED_ROW, SETTING_ROW_PREFIX
 from rusd.mvcc.store.prefix_quotas import QUOTA_ROW_PREFIX
 from rusd.pb import archive_pb2 as pb
 from rusd.pb.lease_pb2 import Lease
@@ -707,6 +707,10 @@ class PointInTimeBackup(BackupReader):
             row for row in super().prefix_quota_rows() if row[0] not in self._changed_state_rows
         ]
         return iter(sorted(kept + self._existing_rows(QUOTA_ROW_PREFIX)))
+
+    def setting_rows(self) -> Iterator[BucketItem]:
+        kept = [row for row in super().setting_rows() if row[0] not in self._changed_state_rows]
+        return iter(sorted(kept + self._existing_rows(SETTING_ROW_PREFIX)))
 
     def auth(self) -> dict[bytes, bytes]:
         auth = super().auth()

@@ -127,6 +127,11 @@ class Auditor:
         except Exception as error:
             self._log.error("failed to audit the end of a lease", error=error)
 
+    def detach(self) -> None:
+        """Stops recording streams. The calls that it has wrapped are still recorded."""
+        self._authenticator.on_stream_denied.remove(self._record_denied_stream)
+        self._authenticator.on_stream_admitted.remove(self._record_admitted_stream)
+
     def close(self) -> None:
         """Records the calls that have no outcome at shutdown."""
         for client in list(self._clients):

@@ -18,6 +18,7 @@ from rusd.extensions.audit.fields import (
     id_field,
     key_field,
     range_fields,
+    redacted_field,
     request_fields,
     text_field,
 )
@@ -26,6 +27,7 @@ from rusd.mvcc.store.encoding import varint_at
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.pool import POOL
 from rusd.pb.ranges import key_range, prefix_range
+from rusd.pb.settings_pb2 import ConfigSetRequest
 from rusd.statemachine.apply import parse_put, parse_txn
 
 _RESPONSES_TAG: Final = 0x1A
@@ -80,6 +82,7 @@ class TargetFinder:
             "/etcdserverpb.Auth/Authenticate": self._login,
             "/etcdserverpb.Maintenance/Alarm": _alarm,
             "/etcdserverpb.Lease/LeaseGrant": _lease_grant,
+            "/rusd.Config/Set": _config_set,
         }
 
     def find(self, path: str, message: bytes) -> Targets:
@@ -189,6 +192,13 @@ def _lease_grant(message: bytes) -> Targets:
     # it.
     request.ID = 0
     return Targets([request_fields(request)], [])
+
+
+def _config_set(message: bytes) -> Targets:
+    request = ConfigSetRequest.FromString(message)
+    # A rejected value of client-ca may contain a private key.
+    value = b"" if "-----" in request.value else redacted_field(b"value", request.value)
+    return Targets([text_field(b"name", request.name) + value], [])
 
 
 def _request_type(path: str) -> Any:

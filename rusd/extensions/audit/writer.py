@@ -76,10 +76,14 @@ class AuditWriter:
         if not self._has_work.is_set():
             self._has_work.set()
 
-    def close(self) -> None:
-        """Writes the queued lines and closes the sink. Blocks for up to `_CLOSE_TIMEOUT_S`."""
+    def begin_closing(self) -> None:
+        """Lets the thread write the queued lines and close the sink, without waiting for it."""
         self._is_closing = True
         self._has_work.set()
+
+    def close(self) -> None:
+        """Writes the queued lines and closes the sink. Blocks for up to `_CLOSE_TIMEOUT_S`."""
+        self.begin_closing()
         self._thread.join(_CLOSE_TIMEOUT_S)
         if self._thread.is_alive():
             self._log.warn(

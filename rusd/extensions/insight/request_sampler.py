@@ -71,7 +71,7 @@ class RequestSampler:
         max_txn_ops: int,
     ) -> None:
         self._authenticator = authenticator
-        self._max_txn_ops = max_txn_ops
+        self.max_txn_ops = max_txn_ops
         self._dispatcher = dispatcher
         self._after_entry_hooks = after_entry
         self._keyspace = keyspace
@@ -143,7 +143,7 @@ class RequestSampler:
             return passed
         client, tag, head, message = call
         observable = self._authenticator.observable(client, head, message)
-        if classify is _classify_txn and has_too_many_fields(observable, self._max_txn_ops):
+        if classify is _classify_txn and has_too_many_fields(observable, self.max_txn_ops):
             observable = b""
         try:
             kind, key = classify(observable)

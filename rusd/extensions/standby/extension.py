@@ -52,6 +52,11 @@ class StandbyExtension(Extension):
             seed_limits=self._limits,
             log=self.log,
         )
+
+        def apply_settings(config: Config) -> None:
+            context.config = config
+
+        node.settings.follow(apply_settings)
         self.controller = StandbyController(
             context, node.read_barrier, node.lease_renewer, node.headers, status_of
         )

@@ -26,11 +26,18 @@ from rocksdict import Rdict, WriteBatch
 from rusd.mvcc.store.backend import get, scan
 from rusd.mvcc.store.encoding import U64
 from rusd.mvcc.store.limits import KeyspaceLimits
-from rusd.mvcc.store.metadata import COMPACTED_ROW
+from rusd.mvcc.store.metadata import COMPACTED_ROW, SETTING_ROW_PREFIX
 from rusd.mvcc.store.prefix_quotas import QUOTA_ROW_PREFIX
 
 JOURNAL_PREFIX: Final = b"journal/"
-_JOURNALED_PREFIXES: Final = (b"lease/", b"auth/", b"writer/", QUOTA_ROW_PREFIX, COMPACTED_ROW)
+_JOURNALED_PREFIXES: Final = (
+    b"lease/",
+    b"auth/",
+    b"writer/",
+    QUOTA_ROW_PREFIX,
+    COMPACTED_ROW,
+    SETTING_ROW_PREFIX,
+)
 """Name prefixes of the state table rows whose changes are journaled for backups: leases, auth,
 revision authors, prefix quotas and the compacted revision.
 """

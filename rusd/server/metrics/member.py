@@ -76,7 +76,7 @@ def member_families(member: Member, config: Config) -> list[MetricFamily]:
         gauge(
             "etcd_server_quota_backend_bytes",
             "The space quota in bytes: --quota-backend-bytes, or its default if that is 0.",
-            lambda: configured_space_quota(config.quota_backend_bytes),
+            lambda: configured_space_quota(member.consensus.settings.config.quota_backend_bytes),
         ),
         gauge(
             "etcd_debugging_server_alarms",

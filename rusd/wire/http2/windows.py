@@ -148,7 +148,7 @@ class LargeMessageBudget(Generic[T]):
         """
         if owner in self._reserved_bytes_by_owner:
             return True
-        if self._waiting or size > self._free_bytes:
+        if self._waiting or not self._fits(size):
             self._waiting[owner] = size
             return False
         self._grant(owner, size)
@@ -163,12 +163,17 @@ class LargeMessageBudget(Generic[T]):
         admitted = []
         while self._waiting:
             waiting, size = next(iter(self._waiting.items()))
-            if size > self._free_bytes:
+            if not self._fits(size):
                 break
             del self._waiting[waiting]
             self._grant(waiting, size)
             admitted.append(waiting)
         return admitted
+
+    def _fits(self, size: int) -> bool:
+        # A message exceeds the whole budget if the limit on messages was raised after the
+        # connection was opened. It is then received alone.
+        return size <= self._free_bytes or not self._reserved_bytes_by_owner
 
     def _grant(self, owner: T, size: int) -> None:
         self._free_bytes -= size

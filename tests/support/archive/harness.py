@@ -15,10 +15,11 @@ import pytest
 from click.testing import CliRunner, Result
 
 from rusd.cli.archive import archive as archive_command
-from rusd.extensions.archive import agreement, archiver, leader, spool
+from rusd.extensions.archive import archiver, leader, spool
 from rusd.extensions.archive.limits import ArchiveLimits
 from rusd.extensions.archive.objectstore.directory import DirectoryStore
 from rusd.extensions.archive.objectstore.interface import ByteWriter, ObjectInfo, StoreError
+from rusd.maintenance import cluster_settings
 from rusd.maintenance.archive_status import recovery_point_age
 from rusd.mvcc.store.limits import KEYSPACE_LIMITS
 from rusd.node.environment import REAL_ENVIRONMENT
@@ -34,7 +35,7 @@ DAY_S: Final = 24 * HOUR_S
 def shorten_archive_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shortens the archive's polling intervals, and keeps a slow machine from changing results."""
     for module, name, seconds in (
-        (agreement, "_AGREEMENT_INTERVAL_S", 0.0),
+        (cluster_settings, "_AGREEMENT_INTERVAL_S", 0.1),
         (archiver, "_FLUSH_TIMEOUT_S", WAIT_TIMEOUT_S),
         (leader, "_FIRST_HEARTBEAT_S", 60.0),
         (leader, "_CUT_INTERVAL_S", 0.02),

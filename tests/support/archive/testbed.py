@@ -185,7 +185,9 @@ class ArchiveTestbed(ClusterTestbed):
         return report.archive
 
     def findings(self, member: SimulatedMember | None = None) -> list[str]:
-        return [f"{each.severity}: {each.message}" for each in self._extension(member).findings()]
+        settings = self.context(member).cluster_settings
+        findings = *self._extension(member).findings(), *settings.findings()
+        return [f"{each.severity}: {each.message}" for each in findings]
 
     def metrics(self, member: SimulatedMember | None = None) -> dict[str, float]:
         """Returns the metrics that are not 0."""

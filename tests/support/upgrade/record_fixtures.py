@@ -30,6 +30,7 @@ import rusd
 from rusd.pb import auth_pb2 as auth
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.quota_pb2 import PrefixQuota, QuotaDeleteRequest, QuotaListRequest
+from rusd.pb.settings_pb2 import ConfigSetRequest
 from rusd.raft.confchange import ConfChange
 from rusd.raft.message import EntryKind
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
@@ -115,6 +116,7 @@ def _populated_member(*, is_encrypted: bool) -> Iterator[tuple[Member, bytes]]:
             wait_for(lambda: "the archive has a new base" in member.log, _TIMEOUT_S, "a base")
             fill_store(member)
             _change_users(member)
+            call_by_type(member, ConfigSetRequest(name="max-txn-ops", value="200"))
             _expire_lease(member)
             add_users(member)
             dump = {"version": rusd.__version__, "quotas": _quotas(member), **dump_store(member)}

@@ -138,6 +138,7 @@ def vocabulary() -> Iterator[str]:
     messages = [each.DESCRIPTOR for each in STORED_MESSAGES]
     for module in (peer_pb2, membership_pb2, archive_pb2):
         messages += module.DESCRIPTOR.message_types_by_name.values()
+    messages += [settings_pb2.FlagsRequest.DESCRIPTOR, settings_pb2.MemberFlags.DESCRIPTOR]
     yield from _fields(messages)
 
 

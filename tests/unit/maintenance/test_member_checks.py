@@ -48,7 +48,9 @@ async def test_space_quota_check_reports_usage_and_then_the_excess(tmp_path: Pat
             await member.request(PutRequest(key=b"%d" % size, value=token_bytes(size)))
             await member.proposer.wait_idle()
             (finding,) = findings(member, DoctorCheck.QUOTA)
-            assert finding.remedy == "Delete keys and compact, or raise --quota-backend-bytes"
+            assert finding.remedy == (
+                "Delete keys and compact, or raise quota-backend-bytes with `rusd config set`"
+            )
             return finding.message
 
         assert "% of its quota; writes stop at 100%" in await written(880_000)

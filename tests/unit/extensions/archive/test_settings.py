@@ -6,7 +6,12 @@ import pyrage
 import pytest
 
 from rusd.config import ConfigError
-from rusd.extensions.archive.settings import agreed_settings, differing_flags
+from rusd.maintenance.setting_table import (
+    Choices,
+    agreed_archive,
+    archive_values,
+    differing_archive_flags,
+)
 from rusd.mvcc.store.backend import scan_prefix
 from rusd.mvcc.store.journal import JOURNAL_PREFIX
 from rusd.pb.archive_pb2 import Settings
@@ -21,6 +26,10 @@ B = Settings(url="s3://b", keep=10)
 A_SHORT = Settings(url="s3://a", keep=1)
 A_FOREVER = Settings(url="s3://a")
 A_KEY, A_NEW_KEY = (Settings(url="s3://a", keep=10, key_id=key) for key in (b"1", b"2"))
+
+
+def choices(settings: Settings) -> Choices:
+    return Choices(archive_values(settings), settings.key_id)
 
 
 @pytest.mark.parametrize(
@@ -48,7 +57,8 @@ A_KEY, A_NEW_KEY = (Settings(url="s3://a", keep=10, key_id=key) for key in (b"1"
 def test_agreed_settings(
     current: Settings, flags: list[Settings], is_complete: bool, expected: Settings
 ) -> None:
-    assert agreed_settings(current, flags, is_complete) == expected
+    members = [choices(each) for each in flags]
+    assert agreed_archive(choices(current), members, {}, is_complete=is_complete) == expected
 
 
 async def test_archiving_continues_without_the_flag_until_disabled(archive: ArchiveHarness) -> None:
@@ -97,4 +107,6 @@ async def test_invalid_archive_settings_prevent_startup(tmp_path: Path) -> None:
     ],
 )
 def test_differing_flags(current: Settings, flags: Settings, names: str) -> None:
-    assert differing_flags(current, flags) == [f"--archive-{name}" for name in names.split()]
+    assert differing_archive_flags(current, choices(flags)) == [
+        f"--archive-{name}" for name in names.split()
+    ]

@@ -88,6 +88,7 @@ COVERAGE: Final = {
     "/rusd.Insight/Yaml": Coverage(),
     "/rusd.Overview/Members": Coverage(),
     "/rusd.Overview/Diagnostics": Coverage(),
+    **{f"/rusd.Config/{name}": Coverage() for name in ("Set", "Unset", "Show")},
     "/rusd.Quota/Set": Coverage(),
     "/rusd.Quota/Delete": Coverage(),
     "/rusd.Quota/List": Coverage(),
