@@ -201,8 +201,8 @@ class AutoCompactor(MemberJob):
 
     def _propose(self, now: float, target: int) -> None:
         # Only the leader of a writable cluster proposes compactions. A standby copies those of its
-        # source instead.
-        if not (self._replica.is_leader and self._role.is_writable):
+        # source instead. A leader that is not ready may not have applied the latest retention.
+        if not (self._replica.is_ready_leader and self._role.is_writable):
             return
         # Safety: this member's own retention may be shorter than the cluster's.
         if not self._may_compact():

@@ -28,7 +28,7 @@ from rusd.server.metrics.member import member_families, role_families
 from rusd.server.metrics.peers import peer_families, snapshot_families
 from rusd.server.metrics.process import process_families
 from rusd.server.ports import client_addresses, listen_for_peers, serve_at
-from rusd.server.server_limits import server_limits, update_request_limits
+from rusd.server.server_limits import server_limits
 from rusd.server.services import Services
 from rusd.tls.listeners import TlsEndpoints
 from rusd.wire.fd_budget import FdBudget
@@ -99,7 +99,7 @@ class Listeners:
             standard_logger(log, "rusd.wire"),
             services.local_channel,
         )
-        services.settings.follow(lambda current: update_request_limits(server.limits, current))
+        services.settings.follow(lambda current: server.adopt_size_limits(server_limits(current)))
         self._metrics_handler.register(
             GrpcMetrics(server, list(services.rpcs), server.dispatcher.latency).families()
         )

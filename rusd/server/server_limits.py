@@ -14,21 +14,16 @@ It covers one compare, one success operation and one failure operation, each wit
 """
 
 
-def update_request_limits(limits: ServerLimits, config: Config) -> None:
-    """Changes the size limits of `limits` in place, so that open connections follow `config`."""
-    limits.max_message_bytes = config.max_request_bytes + GRPC_OVERHEAD_BYTES
-    # A JSON gateway request is larger than its protobuf form: base64 adds a third, and JSON names
-    # each field of each transaction operation.
-    limits.max_http1_body_bytes = (
-        2 * limits.max_message_bytes + _JSON_BYTES_PER_TXN_OP * config.max_txn_ops
-    )
-
-
 def server_limits(config: Config) -> ServerLimits:
     """Returns the limits. Raises ValueError if they contradict each other."""
     plan = plan_memory()
     limits = ServerLimits(
         anonymous_bytes=plan.anonymous_bytes,
+        max_message_bytes=config.max_request_bytes + GRPC_OVERHEAD_BYTES,
+        # A JSON gateway request is larger than its protobuf form: base64 adds a third, and JSON
+        # names each field of each transaction operation.
+        max_http1_body_bytes=2 * (config.max_request_bytes + GRPC_OVERHEAD_BYTES)
+        + _JSON_BYTES_PER_TXN_OP * config.max_txn_ops,
         max_open_streams=min(
             config.max_concurrent_streams,
             plan.max_share_bytes // (2 * STREAM_OVERHEAD_BYTES),
@@ -37,7 +32,6 @@ def server_limits(config: Config) -> ServerLimits:
         keepalive_interval=config.grpc_keepalive_interval,
         keepalive_timeout=config.grpc_keepalive_timeout,
     )
-    update_request_limits(limits, config)
     relations = {**plan.relations(), **threshold_relations(), **limits.relations()}
     if broken := [relation for relation, holds in relations.items() if not holds]:
         raise ValueError(f"the member's limits do not ensure that {', or that '.join(broken)}")

@@ -13,7 +13,7 @@ class ServerLimits:
     """Limits that apply to every client connection of a server. Sizes are in bytes, and times in
     seconds.
 
-    Only `max_message_bytes` and `max_http1_body_bytes` may change while the server runs.
+    Only `Server.adopt_size_limits` changes them while the server runs.
     """
 
     max_message_bytes: int = 1572864 + 512 * KIB

@@ -63,6 +63,7 @@ class Server:
         its dispatcher. The server then registers `methods` with both, instead of creating its own.
         """
         self.limits = limits
+        self.limits_without_ping_policy = replace(limits, keepalive_min_time=0.0)
         self.log = log
         self.http_handler = http
         self.in_process = in_process or InProcessChannel(BatchDispatcher((), log), {})
@@ -128,6 +129,12 @@ class Server:
             self._timeout_check_timer = self._loop.call_later(
                 self.limits.check_interval, self._check_timeouts
             )
+
+    def adopt_size_limits(self, source: ServerLimits) -> None:
+        """Takes the limits on the size of requests from `source`, also for open connections."""
+        for limits in (self.limits, self.limits_without_ping_policy):
+            limits.max_message_bytes = source.max_message_bytes
+            limits.max_http1_body_bytes = source.max_http1_body_bytes
 
     def create_protocol(
         self, protocols: ListenerProtocols, secure: TlsWrapper | None = None, *, plain: bool = False
@@ -369,7 +376,7 @@ class _ProtocolSniffer(asyncio.Protocol):
             if ListenerProtocols.HTTP in detected:
                 # Do not limit the client's pings on an HTTP/2 connection that may carry plain HTTP.
                 # etcd serves such a connection with Go's net/http, which has no ping policy.
-                limits = replace(limits, keepalive_min_time=0.0)
+                limits = server.limits_without_ping_policy
             protocol = Http2Connection(
                 server.dispatcher, router, server, limits, server.log, anonymous
             )

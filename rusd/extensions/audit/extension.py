@@ -15,7 +15,6 @@ from rusd.extensions.audit.writer import AuditWriter, open_audit_sink
 from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
 from rusd.maintenance.setting_table import AUDIT_LOG, AUDIT_STREAMS
 from rusd.node.environment import Environment
-from rusd.pb.settings_pb2 import Setting
 from rusd.runtime.files import exists, is_regular_file
 from rusd.runtime.log import Logger
 from rusd.runtime.metric_family import MetricFamily, counter
@@ -51,17 +50,16 @@ class AuditExtension(Extension):
             try:
                 self._writer = self._open(config.audit_log)
             except OSError as error:
+                # After its first start, a machine from `rusd init` follows the cluster's setting,
+                # which may have replaced this flag long ago.
+                if not (config.pki_dir and exists(Path(config.data_dir, "member"))):
+                    reason = f"open {error.filename}: {error.strerror}"
+                    raise ConfigError(f"--audit-log: {reason}") from None
                 self._output = ""
-                self._failure = f"open {error.filename}: {error.strerror}"
-                # Existing data may hold a setting that overrides the flag, which `attach` checks.
-                if not exists(Path(config.data_dir, "member")):
-                    raise ConfigError(f"--audit-log: {self._failure}") from None
 
     def attach(self, state: ReplicatedState, node: Node, _environment: Environment) -> None:
         self._state = state
         self._settings = node.settings
-        if self._failure and node.settings.describe(AUDIT_LOG).origin == Setting.MEMBER:
-            raise ConfigError(f"--audit-log: {self._failure}")
         node.settings.validators[AUDIT_LOG] = self._validate
 
     def serve(self, api: ClientApi) -> Sequence[Rpc]:
