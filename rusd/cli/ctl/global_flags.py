@@ -85,8 +85,8 @@ _CLUSTER_FLAG_NAMES: Final = frozenset((*_CONNECTION_FLAG_NAMES, "password", "au
 """The flags whose ETCDCTL_* variables are meant for one cluster, and never apply to a context."""
 CERT_COMMANDS: Final = "rusd cert [a-z-]+"
 _CLIENT_COMMANDS: Final = (
-    "etcdctl|rusd (ctl|doctor|status|quota|standby|upgrade|invite|snapshot save|archive status)|"
-    + CERT_COMMANDS
+    "etcdctl|rusd (ctl|doctor|status|quota|standby|upgrade|invite|config|snapshot save|"
+    "archive status)|" + CERT_COMMANDS
 )
 """Matches the start of a command that takes the global flags."""
 
