@@ -314,10 +314,15 @@ def _add_through_previous_version(
     metadata = ((JOIN_METADATA_KEY.decode(), "true"),)
     options = _options(token, *machine.pki.root_credentials())
     with closing(machine.host.connect(options)) as connection:
-        for path, message in calls:
+        # The cluster counts a member only once it has been connected for 5 s.
+        deadline = machine.host.time() + CALL_TIMEOUT_S
+        while calls:
             try:
-                connection.call(path, message, CALL_TIMEOUT_S, metadata)
+                connection.call(*calls[0], CALL_TIMEOUT_S, metadata)
+                del calls[0]
             except StatusError as error:
-                raise CommandError(
-                    f"cannot change the members: {error.details}. Repeat this command"
-                ) from None
+                if error.code != "UNAVAILABLE" or machine.host.time() > deadline:
+                    raise CommandError(
+                        f"cannot change the members: {error.details}. Repeat this command"
+                    ) from None
+                machine.host.sleep(1)
