@@ -400,6 +400,8 @@ def _check_members(
             remedy = "Start it and check its log"
             if can_commit:
                 remedy += ", or remove it with `rusd ctl member remove`"
+            if "pki" in responder_state(view).report.extensions:
+                remedy += ". If its keys are outdated, run `rusd invite`, and `rusd join` there"
             message = f"does not respond ({each.error})"
             if each.member.isReadReplica:
                 message += "; it is a read replica, so the quorum is not affected"

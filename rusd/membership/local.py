@@ -252,11 +252,14 @@ def inspect_data_dir(
     mixture of two data directories.
     """
     data_dir = Path(config.data_dir)
+    machine = read_machine(Path(config.pki_dir)) if config.pki_dir else None
+    if machine is not None and machine.state == MachineRecord.RETIRED:
+        # Its data no longer matters, and `rusd reset` may have erased half of it.
+        return LocalState(DataDirState.EMPTY, machine=machine)
     reject_interrupted_restore(data_dir)
     check_format(data_dir, level)
     resolution = read_pending_resolution(data_dir, now)
     force, was_forced = _read_force(config, resolution)
-    machine = read_machine(Path(config.pki_dir)) if config.pki_dir else None
     if quarantine.find_interrupted_quarantine(data_dir, config.wal_dir):
         return LocalState(DataDirState.QUARANTINED, machine=machine)
     reject_mixture(data_dir, wal_directory(data_dir, config.wal_dir))

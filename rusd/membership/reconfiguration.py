@@ -24,6 +24,7 @@ from rusd.peers.protocol import PeerMethod
 from rusd.peers.transport import PeerTransport
 from rusd.raft.message import NO_MEMBER
 from rusd.raft.quorum import is_majority, quorum_size
+from rusd.runtime.feature_levels import FEATURE_MIN_LEVELS
 from rusd.statemachine.ids import LearnerOrigin, generate_learner_id, member_id
 from rusd.statemachine.membership import (
     LastVoterError,
@@ -59,6 +60,7 @@ _DEAD_LEARNER_TIMEOUT_S: Final = 15.0
 room for another joining process.
 """
 
+_ORIGIN_LEVEL: Final = FEATURE_MIN_LEVELS["field etcdserverpb.Member.learnerOrigin"]
 _MEMBER_ID: Final = struct.Struct(">Q")
 
 
@@ -103,6 +105,7 @@ class MembershipChanger:
         timeout: float,
         strict: bool,
         max_learners: int,
+        feature_level: Callable[[], int],
         time: Callable[[], float] = REAL_ENVIRONMENT.time,
         random: Random = REAL_ENVIRONMENT.random,
         limits: ReplicationLimits = REPLICATION_LIMITS,
@@ -124,6 +127,7 @@ class MembershipChanger:
         self._limits = limits
         self._strict_reconfig_check = strict
         self._max_learners = max_learners
+        self._feature_level = feature_level
         # Raft accepts one configuration change at a time, and would drop a second one.
         self._change_lock = asyncio.Lock()
         self._unreachable_since: dict[int, float] = {}
@@ -296,7 +300,12 @@ class MembershipChanger:
             if id_ not in self._membership.members:
                 raise MemberNotFoundError from None
             raise
-        return await self._propose_change(MemberAction.UPDATE, Member(ID=id_, peerURLs=urls))
+        update = Member(ID=id_, peerURLs=urls)
+        member = self._membership.members.get(id_)
+        # A learner's ID shows its origin only at its first URLs, and its promotion depends on that.
+        if member is not None and member.isLearner and self._feature_level() >= _ORIGIN_LEVEL:
+            update.learnerOrigin = self._membership.learner_origin(member) or ""
+        return await self._propose_change(MemberAction.UPDATE, update)
 
     async def promote(self, id_: int) -> list[Member]:
         """Promotes a learner to a voter. The request is forwarded to the leader, and retried if the

@@ -45,6 +45,7 @@ FEATURE_MIN_LEVELS: Final[Mapping[str, int]] = {
     "field rusdstandby.Transition.bumps_auth_revision": 3,
     # Only `--force-new-cluster` writes this field, which it may at any level.
     "field rusdmembership.Resolution.fixed_bump": 3,
+    "field etcdserverpb.Member.learnerOrigin": 4,
     "entry SETTING": 4,
     "row setting/": 4,
     "field rusd.SettingChange.expected": 4,

@@ -319,6 +319,7 @@ class Consensus:
             keys=self.keys,
             strict=config.strict_reconfig_check,
             max_learners=config.max_learners,
+            feature_level=lambda: storage.feature_level.number,
             time=self._environment.time,
             random=self._environment.random,
             limits=self._environment.replication_limits,

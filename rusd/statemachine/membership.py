@@ -292,6 +292,8 @@ class Membership:
         """Returns whether `learner` was added to replace a voter or through `--join`; None if an
         operator added it.
         """
+        if learner.learnerOrigin:
+            return LearnerOrigin(learner.learnerOrigin)
         return learner_origin_from_id(learner.ID, learner.peerURLs)
 
     def check(self, change: MemberChange) -> None:
@@ -353,9 +355,11 @@ class Membership:
         member.CopyFrom(self.members.get(id_, change.member))
         if action == MemberAction.UPDATE:
             member.peerURLs[:] = change.member.peerURLs
+            member.learnerOrigin = change.member.learnerOrigin if member.isLearner else ""
         else:
             member.isLearner = action == MemberAction.ADD_LEARNER
             member.isReadReplica &= member.isLearner
+            member.ClearField("learnerOrigin")
         rows = [*self._store_member(member), *self._record_replacement(member)]
         return rows if change.key is None else rows + self._store_key(change.key)
 

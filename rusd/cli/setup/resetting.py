@@ -129,7 +129,7 @@ def _erase_all(machine: Machine, settings: Mapping[str, str], context_names: lis
     # Version 0.4.0 could leave `join-attempt` behind, and a crash can leave a temporary file.
     others = (pki_dir / name for name in (LOCK_FILE, JOIN_URLS_FILE, "join-attempt"))
     keys = (*list_directory(pki_dir, "*.part"), *others, *machine.pki.own_files())
-    for path in (*keys, machine.config_file, pki_dir / MACHINE_FILE):
+    for path in (machine.config_file, *keys, pki_dir / MACHINE_FILE):
         _erase(machine, path)
     directories = [Path(settings[name]) for name in ("wal-dir", "data-dir") if settings.get(name)]
     for directory in (*directories, pki_dir, machine.config_file.parent):

@@ -151,6 +151,15 @@ def test_machines_move_one_at_a_time(three: list[Machine], tmp_path: Path) -> No
     wait_for(lambda: "CRITICAL" not in m3.doctor(), TIMEOUT_S, "a healthy cluster")
 
 
+def test_learner_that_has_moved_is_still_promoted(tmp_path: Path) -> None:
+    with machines(tmp_path, 3) as (m1, m2, m3):
+        m1.init()
+        grow(m1, m2)
+        move(m2, "127.0.0.2")
+        grow(m1, m3)
+        m1.wait_for_voters(m1, m2, m3)
+
+
 def test_first_machine_never_serves_beside_its_cluster(tmp_path: Path) -> None:
     with machines(tmp_path, 3) as (m1, m2, m3):
         m1.init("--name=m1")

@@ -82,6 +82,7 @@ class ChangerHarness:
         self.change_lock = asyncio.Lock()
         self.handlers: dict[int, Callable[[int, bytes], Awaitable[bytes]]] = {}
         self.reconfiguration = MembershipChanger(
+            feature_level=lambda: 4,
             proposer=cast(Proposer, SimpleNamespace(propose_member_change=self._change)),
             replica=cast(Replica, self.replica),
             membership=self.membership,
