@@ -183,8 +183,8 @@ def _check_output(config: Config, output: str) -> None:
     if output in AUDIT_STREAMS:
         return
     path = Path(os.path.realpath(output))
-    # Safety: every member appends to this path, so a mistake could corrupt all copies of the data.
     for directory in (os.path.join(config.data_dir, "member"), config.wal_dir, config.pki_dir):
+        # Safety: every member appends to this path, so a mistake could corrupt all copies.
         if directory and path.is_relative_to(os.path.realpath(directory)):
             raise ValueError(f"{output} is among the member's own files in {directory}")
     if is_regular_file(path):

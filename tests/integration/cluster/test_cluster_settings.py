@@ -2,11 +2,12 @@
 
 import json
 import shutil
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
-from rusd.client.errors import ClientError
+from rusd.client.errors import ClientError, NoSpaceError
 from tests.support.cluster.setup import TIMEOUT_S, Machine, machines
 from tests.support.members import wait_for
 
@@ -36,7 +37,8 @@ def test_joined_machine_inherits_the_settings_and_follows_changes(tmp_path: Path
             client.put("key", large)
 
             m1.rusd("config", "set", "quota-backend-bytes", "1")
-            client.put("key", "value")
+            with suppress(NoSpaceError):
+                client.put("key", "value")
             wait_for(lambda: "NOSPACE" in m1.rusd("ctl", "alarm", "list"), TIMEOUT_S, "the alarm")
             assert "is now 2147483648" in m1.rusd("config", "unset", "quota-backend-bytes")
             wait_for(lambda: not m1.rusd("ctl", "alarm", "list"), TIMEOUT_S, "no alarm")

@@ -87,6 +87,7 @@ def test_stored_entry_format_is_stable() -> None:
         ("QUOTA_COUNT", 31),
         ("AUTOMATIC_ALARM", 32),
         ("MEMBER_KEY", 33),
+        ("SETTING", 34),
     ]
     origin = b"\x01" + bytes(7)
     sequence = b"\x02" + bytes(7)

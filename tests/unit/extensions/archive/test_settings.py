@@ -1,5 +1,6 @@
 """Archive settings are cluster-wide, and change only when the members agree."""
 
+import shutil
 from pathlib import Path
 
 import pyrage
@@ -16,6 +17,8 @@ from rusd.mvcc.store.backend import scan_prefix
 from rusd.mvcc.store.journal import JOURNAL_PREFIX
 from rusd.pb.archive_pb2 import Settings
 from rusd.pb.rpc_pb2 import PutRequest
+from rusd.pb.settings_pb2 import ConfigSetRequest
+from rusd.storage.quarantine import move_to_quarantine
 from tests.support.archive.harness import ArchiveHarness
 from tests.support.inprocess_member import running, until
 
@@ -110,3 +113,36 @@ def test_differing_flags(current: Settings, flags: Settings, names: str) -> None
     assert differing_archive_flags(current, choices(flags)) == [
         f"--archive-{name}" for name in names.split()
     ]
+
+
+async def test_restore_has_the_settings_of_its_point_but_no_archive(
+    archive: ArchiveHarness,
+) -> None:
+    async with archive.run_member("data", has_url=False) as member:
+        await member.request(ConfigSetRequest(name="archive-url", value=archive.url))
+        await member.request(ConfigSetRequest(name="max-txn-ops", value="200"))
+        first = await archive.put(member, b"first")
+        await member.request(ConfigSetRequest(name="max-txn-ops", value="300"))
+        second = await archive.put(member, b"second")
+    for revision, expected in ((first, 200), (second, 300)):
+        async with archive.run_member(archive.restore(f"--at={revision}"), has_url=False) as member:
+            assert member.consensus.settings.config.max_txn_ops == expected
+            assert member.archiver.report() is None
+
+
+async def test_quarantined_data_leaves_a_set_archive_until_it_is_set_again(
+    archive: ArchiveHarness,
+) -> None:
+    turn_on = ConfigSetRequest(name="archive-url", value=archive.url)
+    async with archive.run_member("data", has_url=False) as member:
+        await member.request(turn_on)
+        await archive.put(member, b"original")
+    shutil.copytree(move_to_quarantine(archive.root / "data", "", 0), archive.root / "copy")
+    objects = archive.objects()
+    async with archive.run_member("copy", "--force-new-cluster", has_url=False) as member:
+        await until(lambda: member.archiver.report() is None, "the archive is off")
+        assert archive.objects() == objects
+        await member.request(turn_on)
+        await archive.put(member, b"recovered")
+    async with archive.run_member("copy", has_url=False) as member:
+        await archive.put(member, b"production")
