@@ -72,11 +72,11 @@ def _format_days(seconds: float) -> str:
 
 
 def _parse_quota(text: str) -> int:
-    return -1 if text == "-1" else parse_size(text)
+    return -1 if text in ("-1", "none") else parse_size(text)
 
 
 def _format_quota(size: int) -> str:
-    return str(max(-1, configured_space_quota(size)))
+    return "none" if size < 0 else str(configured_space_quota(size))
 
 
 def _parse_hosts(text: str) -> tuple[str, ...]:

@@ -18,7 +18,7 @@ from rusd.maintenance.setting_table import RETENTION, SETTINGS, chosen_flags
         (RETENTION, "1000revisions", "1000 revisions"),
         ("quota-backend-bytes", "8GiB", "8589934592"),
         ("quota-backend-bytes", "0", "2147483648"),
-        ("quota-backend-bytes", "-1", "-1"),
+        ("quota-backend-bytes", "-1", "none"),
         ("archive-keep", "48h", "2d"),
         ("archive-keep", "0", "0"),
         ("archive-verify", "1", "true"),
@@ -63,7 +63,7 @@ def test_invalid_value_is_rejected_with_its_cause(name: str, text: str, cause: s
     ("name", "choices"),
     [
         (RETENTION, ["1h", "720h", "1000 revisions", "0"]),
-        ("quota-backend-bytes", ["9", "10", "-1"]),
+        ("quota-backend-bytes", ["9", "10", "none"]),
         ("audit-log-prefixes", ["/a", "/a,/b", ""]),
     ],
 )
