@@ -22,7 +22,7 @@ GENERAL_FLAGS: Final[HelpRows] = [
     ("--config-file file", "read all settings from a YAML file"),
     ("--version", "print version information"),
     ("--help, -h", "show the commands and the common flags"),
-    ("--help-all", "show all flags, such as those for TLS and backup"),
+    ("--help-all", "show all flags, also for TLS and backup"),
 ]
 
 HELP_SECTIONS: Final[dict[str, HelpRows]] = {

@@ -90,15 +90,19 @@ class ServerCommand(LazyGroup):
                     for name, each in self._visible_commands(ctx).items()
                 ]
             )
-        with formatter.section("General"):
-            formatter.write_dl(GENERAL_FLAGS)
 
     def _help_text(self, ctx: click.Context, is_complete: bool) -> str:
         """Returns the commands and the common flags or, if `is_complete`, the whole manual."""
         formatter = ctx.make_formatter()
         self.format_help(ctx, formatter)
-        common = [_help_row(FLAGS[name], summary) for name, summary in COMMON_FLAGS.items()]
-        sections = _flag_groups() | HELP_SECTIONS if is_complete else {"Common flags": common}
+        # The URLs' defaults would each take another line, and the short help must fit on a screen.
+        common = [
+            _help_row(FLAGS[name], summary, has_default=not name.endswith("-urls"))
+            for name, summary in COMMON_FLAGS.items()
+        ]
+        sections: dict[str, HelpRows] = {"Common flags": [*common, *GENERAL_FLAGS]}
+        if is_complete:
+            sections = {"General": GENERAL_FLAGS, **_flag_groups(), **HELP_SECTIONS}
         for title, rows in sections.items():
             with formatter.section(title):
                 formatter.write_dl(rows, col_max=44)
@@ -113,8 +117,8 @@ def _flag_groups() -> dict[str, HelpRows]:
     return groups
 
 
-def _help_row(flag: ServerFlag, text: str) -> tuple[str, str]:
-    default = f" (default: {flag.default})" if flag.default else ""
+def _help_row(flag: ServerFlag, text: str, *, has_default: bool = True) -> tuple[str, str]:
+    default = f" (default: {flag.default})" if flag.default and has_default else ""
     return f"--{flag.name} {flag.value_type.metavar}", text + default
 
 

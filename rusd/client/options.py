@@ -210,8 +210,8 @@ def resolve_options(endpoints: str | Sequence[str] | None, given: ClientOptions)
         )
     given = given.copy()
     if endpoints is None and given.get("context") is None:
-        # Safety: an empty value, as from an unset shell variable, must not select another cluster.
         for variable in CONTEXT_VARIABLE, "ETCDCTL_ENDPOINTS":
+            # Safety: an empty value, as from an unset variable, must not select another cluster.
             if os.environ.get(variable) == "":
                 raise ValueError(f"{variable} is empty: give it a value, or unset it")
     if (context := given.pop("context", None)) is not None:

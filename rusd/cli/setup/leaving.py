@@ -67,10 +67,10 @@ def _remove(machine: Machine, survey: Survey) -> None:
             f"was changed. To erase this copy, run {machine.suggest('reset')}"
         )
     if (own := survey.own) is None:
-        # Safety: the member that has replied may only lag behind this one's addition.
         listing = _call(
             machine, members, methods.MEMBER_LIST, rpc.MemberListRequest(linearizable=True)
         )
+        # Safety: the member that has replied may only lag behind this one's addition.
         if sorted(x.ID for x in listing.members) != sorted(x.ID for x in members):
             raise _RetryError("the members are changing: wait until `rusd status` is steady")
         return
