@@ -2,6 +2,7 @@
 
 import gzip
 import hashlib
+import re
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -32,6 +33,7 @@ _SECURITY_HEADERS: Final[HeaderFields] = (
     ("Referrer-Policy", "same-origin"),
     ("Cross-Origin-Opener-Policy", "same-origin"),
 )
+_COMMENT_LINE: Final = re.compile(rb"^\t*//.*", re.MULTILINE)
 _NOT_FOUND: Final = HttpResponse(404, b"404 page not found\n")
 
 
@@ -94,6 +96,10 @@ def _preload_modules(page: bytes) -> bytes:
 
 
 def _prepare_file(name: str, content: bytes) -> _StaticFile:
+    if name.endswith(".js"):
+        # Comments are a tenth of the download. Their lines stay, so a script error has the line
+        # number of the source.
+        content = _COMMENT_LINE.sub(b"", content)
     digest = hashlib.sha256(content).hexdigest()[:16]
     return _StaticFile(
         content, gzip.compress(content), _CONTENT_TYPES[name.rpartition(".")[2]], f'W/"{digest}"'
