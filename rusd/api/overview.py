@@ -15,6 +15,7 @@ from rusd.api.maintenance import MaintenanceService
 from rusd.api.method_permissions import Access
 from rusd.api.rpc import Audit, Rpc
 from rusd.api.snapshot import SnapshotService
+from rusd.maintenance.cluster_checks import diagnose
 from rusd.maintenance.diagnostics import (
     CLUSTER_CHECKS,
     CheckRunner,
@@ -132,12 +133,14 @@ class ClusterStatusService:
             client.reply(tag, header + pb.FinalizeResponse(level=level).SerializeToString())
 
     async def _respond_with_members(self, callers: list[tuple[UnaryClient, int]]) -> None:
-        payload = await self._encode_members()
+        view = await self.fetch_members()
+        view.findings.extend(each.to_proto("") for each in diagnose({"": view}, {}).findings)
+        payload = view.SerializeToString()
         for client, tag in callers:
             client.reply(tag, payload)
 
     async def fetch_members(self) -> pb.MembersResponse:
-        """Returns the response of Overview.Members, for this member's own use."""
+        """Returns the response of Overview.Members, without its `findings`."""
         return pb.MembersResponse.FromString(await self._encode_members())
 
     async def _encode_members(self) -> bytes:

@@ -378,7 +378,7 @@ def _check_alarms(
                 # that it names may then have the only copy of some writes. So advise replacing its
                 # data only if divergence is ruled out and a quorum agrees on the good copy.
                 remedy = (
-                    "Save a snapshot of each member. Then move this member's data elsewhere, and "
+                    f"Save a snapshot of each member. Then move the data of {name} elsewhere, and "
                     "start it with an empty data directory. If the alarm remains, run `rusd ctl "
                     "alarm disarm`"
                     if is_one_history and can_commit and alarm.memberID != UNKNOWN_MEMBER_ID

@@ -16,6 +16,8 @@ def test_advice_follows_the_recovery_from_a_full_database(member, open_page):
         response = route.fetch().json()
         response["members"][0]["status"] |= sizes
         response["alarms"] = [{"memberID": response["header"]["member_id"], "alarm": "NOSPACE"}]
+        finding = {"check": "alarms", "member": member.name, "message": "NOSPACE", "remedy": "Free"}
+        response["findings"] = [finding]
         route.fulfill(json=response)
 
     put(member, {"logs/all/1": "x" * 500_000, "kept/all/1": "x" * 200_000})

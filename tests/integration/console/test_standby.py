@@ -44,7 +44,7 @@ def test_disarming_alarms_leaves_a_fence(open_page: OpenPage, start_member: Star
 
     raise_alarm(FENCE_PREFIX | 1)
     page = open_page(f"{member.client_url}/console")
-    expect(page.locator(".problems")).to_contain_text("Fenced by a standby")
+    expect(page.locator(".problems")).to_contain_text("has fenced this cluster")
     expect(page.get_by_role("button", name="Disarm alarm")).to_have_count(0)
     raise_alarm(1)
     page.get_by_role("button", name="Disarm alarm").click()

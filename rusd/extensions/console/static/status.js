@@ -5,7 +5,7 @@ import { formatMemberId } from './format.js';
 import { distrustPreviousValues, Resource } from './resource.js';
 import { parseRole } from './standby.js';
 
-const UNKNOWN_CLUSTER = { members: [], alarms: [], role: parseRole() };
+const UNKNOWN_CLUSTER = { members: [], alarms: [], findings: [], role: parseRole() };
 const instanceIds = new Set(); // of the processes that have served this page; a load balancer alternates between several
 
 export let status = null;
@@ -38,7 +38,7 @@ export async function fetchCluster(previous) {
 		role: parseRole(local?.standby),
 		archive: leader?.archive ?? members.find(({ archive }) => archive)?.archive,
 		alarms: response.alarms ?? [],
-		upgradeStep: response.next_step ?? '',
+		findings: response.findings ?? [],
 		revision: Number(response.header.revision ?? 0),
 	};
 }

@@ -1,9 +1,9 @@
-// Derives the list of problems from the cluster's status.
+// Lists the cluster's problems. Any advice that could cost data comes from the member, so that it is that of `rusd doctor`.
 
 import { UNREACHABLE } from '../api.js';
-import { formatBytes, formatCount, formatDuration, formatPercent, pluralize } from '../format.js';
+import { formatBytes, formatCount, formatDuration, formatMemberId, formatPercent, pluralize } from '../format.js';
 import { isFence } from '../standby.js';
-import { applyLag, cluster, failureTolerance, findMember, hasNoLeader, isNearQuota, memberName, status } from '../status.js';
+import { applyLag, cluster, failureTolerance, findMember, hasNoLeader, isNearQuota, status } from '../status.js';
 import { prefixText, quotas, WARNING_FULLNESS } from './quotas.js';
 
 const MAX_APPLY_LAG = 5000;
@@ -19,12 +19,10 @@ export function listProblems() {
 	const problems = [
 		hasNoLeader() && leaderProblem(),
 		...memberProblems(),
-		...alarmProblems(),
+		...cluster().findings.filter(({ check }) => check === 'alarms').map(alarmProblem),
 		...findingProblems(),
 		...cluster().members.flatMap((member) => (member.status ? statusProblems(member) : [])),
 		...quotaProblems(),
-		backupProblem(),
-		cluster().upgradeStep && problem('warn', 'An upgrade is in progress.', plain(cluster().upgradeStep)),
 	];
 	return problems.filter(Boolean).sort((a, b) => a.level.localeCompare(b.level));
 }
@@ -74,54 +72,37 @@ function* memberProblems() {
 	}
 }
 
-const allFindings = () => cluster().members.flatMap(({ findings }) => findings);
+const capitalize = (text) => text.replace(/^./, (first) => first.toUpperCase());
 
-// The alarm can outlast its cause, and an operator can raise it too.
-function noSpaceProblem(name, member) {
-	const [text, advice] =
-		member?.status && !isNearQuota(member)
-			? [
-					`${name} has a NOSPACE alarm: all members reject puts.`,
-					`Its database is at ${formatPercent(member.status.size / member.status.quota)} of its quota. Disarm the alarm, unless its disk is full or the alarm was raised on purpose.`,
-				]
-			: [
-					`The database of ${name} has reached its quota (NOSPACE alarm): all members reject puts.`,
-					`Delete unneeded keys and compact the history${cluster().role.isStandby ? ' on the source' : ''}. Then defragment, and disarm the alarm.`,
-				];
-	return problem('bad', text, advice, 'no-space', member);
-}
+const findingProblem = ({ severity, message, remedy }, subject) =>
+	problem(
+		severity === 'warning' ? 'warn' : 'bad',
+		`${subject ? `${subject}: ${plain(message)}` : capitalize(plain(message))}.`,
+		`${plain(remedy)}.`,
+	);
 
-function* alarmProblems() {
-	for (const alarm of cluster().alarms) {
-		const name = memberName(alarm.memberID);
-		if (isFence(alarm))
-			yield problem(
-				'bad',
-				'Fenced by a standby: this cluster accepts no writes.',
-				'No data is corrupt. Run rusd standby status on that standby, and use it if it is the primary. Do not disarm the CORRUPT alarm, which could leave two primaries.',
-			);
-		else if (alarm.alarm === 'NOSPACE') yield noSpaceProblem(name, findMember(alarm.memberID));
-		// A member with a conflicting history raises this alarm too, and its data must be kept.
-		else if (alarm.alarm === 'CORRUPT' && !allFindings().some(({ check }) => check === 'history'))
-			yield problem(
-				'bad',
-				`The data of ${name} differs from that of the other members (CORRUPT alarm).`,
-				'Writes are rejected. Remove that member, move its data directory away, add it again, and disarm the alarm.',
-				'disarm',
-			);
-	}
+// Adds the buttons for the alarm that a finding reports. A fence has none, and nor has the CORRUPT alarm of a history conflict.
+function alarmProblem(finding) {
+	const { alarms, findings } = cluster();
+	const nameOf = ({ memberID: id }) => findMember(id)?.name ?? (id && formatMemberId(id));
+	const own = alarms.filter((each) => !isFence(each) && nameOf(each) === finding.member);
+	const noSpace = own.find(({ alarm }) => alarm === 'NOSPACE');
+	const result = findingProblem(finding, finding.member);
+	if (!noSpace) return { ...result, remedy: own.length > 0 && !findings.some(({ check }) => check === 'history') && 'disarm' };
+	const member = findMember(noSpace.memberID);
+	const usage = member?.status ? `Its database is at ${formatPercent(member.status.size / member.status.quota)} of its quota. ` : '';
+	return { ...result, advice: usage + result.advice, remedy: 'no-space', member };
 }
 
 // The quota has its own entry, which also covers a history that is never compacted.
 function* findingProblems() {
-	const findings = allFindings().filter(({ check }) => check !== 'quota' && check !== 'compaction');
-	for (const { message, severity, remedy } of new Map(findings.map((each) => [each.message, each])).values()) {
-		const affected = new Set(findings.filter((each) => each.message === message).map(({ member }) => member));
-		yield problem(
-			severity === 'warning' ? 'warn' : 'bad',
-			`${[...affected].join(', ')}: ${plain(message)}.`,
-			`${plain(remedy)}.`,
-		);
+	const findings = [
+		...cluster().members.flatMap((member) => member.findings.filter(({ check }) => check !== 'quota' && check !== 'compaction')),
+		...cluster().findings.filter(({ check, severity }) => check === 'upgrade' || (check === 'backup' && severity === 'critical')),
+	];
+	for (const finding of new Map(findings.map((each) => [each.message, each])).values()) {
+		const affected = new Set(findings.filter(({ message }) => message === finding.message).map(({ member }) => member));
+		yield findingProblem(finding, [...affected].join(', '));
 	}
 }
 
@@ -172,10 +153,3 @@ function* quotaProblems() {
 // Formats the recovery point objective (RPO): the age of the newest restorable point.
 export const formatRecoveryPoint = ({ recovery_point_age_ms: age }) =>
 	age === undefined ? 'none' : `${formatDuration(age / 1000)} old`;
-
-function backupProblem() {
-	const { archive, role } = cluster();
-	if (!archive?.failure || role.isCopying) return null;
-	const advice = `Newest restorable point: ${formatRecoveryPoint(archive)}. Run rusd archive status, and check the leader's log.`;
-	return problem('bad', `Continuous backup is failing: ${plain(archive.failure)}.`, advice);
-}
