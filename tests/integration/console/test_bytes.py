@@ -105,6 +105,17 @@ def test_editor_keeps_line_ends_that_are_copied_or_cut(member, open_page):
     assert get_value(member, "ends") == "a\r\nb\na\r\n"
 
 
+def test_editor_keeps_crlf_when_the_only_line_end_is_typed_again(member, open_page):
+    put(member, {"line": "a\r\n"})
+    page = open_page(f"{member.client_url}/console#/keys/line")
+    click(page, "Edit")
+    for key in ("Control+End", "Backspace", "b", "Enter"):
+        page.keyboard.press(key)
+    submit(page, "Put")
+    expect(page.get_by_text("Saved.")).to_be_visible()
+    assert get_value(member, "line") == "ab\r\n"
+
+
 def test_comparison_hides_no_change(member, open_page):
     filler = ", ".join(f'"field{n}": {n}' for n in range(300))
     for first, last in ("one", "two"), ("ONE", "TWO"):

@@ -1,5 +1,7 @@
 """An action does what its dialog showed, even if another client acts while the dialog is open."""
 
+from itertools import count
+
 from playwright.sync_api import expect
 
 from tests.integration.console.steps import b64, call, click, get_value, list_keys, put, submit
@@ -227,22 +229,51 @@ def test_key_or_prefix_that_keeps_being_rewritten_can_be_deleted(member, open_pa
     submit(page, "Delete")
     expect(page.get_by_text("Deleted.")).to_be_visible()
 
+    numbers = count()
+
     def rewrite_first(route):
         if "request_delete_range" in route.request.post_data:
-            put(member, {"beat/1": "1"})
+            put(member, {"beat/1": "1", f"beat/new{next(numbers)}": ""})
         route.continue_()
 
     page.route("**/kv/txn", rewrite_first)
     click(page, "Delete prefix")
     page.get_by_label("Prefix", exact=True).fill("beat/")
     submit(page, "Show the keys")
-    force = page.get_by_role("button", name="Proceed even if it changes again")
+    force = page.get_by_role("button", name="Delete only these keys, even if they change")
     expect(page.locator(".key-list li")).to_have_count(1)
     expect(force).to_have_count(0)
     submit(page, "Delete 1 key")
     force.click()
-    expect(page.get_by_text("Deleted 1 key.")).to_be_visible()
-    assert list_keys(member) == ["other"]
+    expect(page.get_by_text("Deleted 2 keys.")).to_be_visible()
+    assert list_keys(member) == ["beat/new1", "other"], "the dialog never showed beat/new1"
+
+
+def test_forced_put_keeps_a_lease_that_was_attached_meanwhile(member, open_page):
+    def force(label, change):
+        put(member, {"k": "conflict"})
+        submit(page, label)
+        expect(notice(page)).to_contain_text("+ conflict")
+        change()
+        submit(page, "Proceed even if it changes again")
+        expect(page.locator("dialog")).to_have_count(0)
+        return get_value(member, "k"), lease_of(member, "k")
+
+    call(member, "lease/grant", ID=LEASE, TTL=600)
+    put(member, {"k": "first"})
+    page = open_page(f"{member.client_url}/console#/keys/k")
+    click(page, "Edit")
+    assert force("Put", lambda: put(member, {"k": "theirs"}, LEASE)) == ("first", LEASE)
+
+    page.get_by_role("tab", name="History").click()
+    oldest = page.locator(".history > li").filter(has_text="created").first
+    click(oldest, "Restore")
+    expect(page.get_by_role("dialog")).to_contain_text("changes as follows")
+    assert force("Restore", lambda: put(member, {"k": "theirs"}, LEASE)) == ("first", LEASE)
+
+    click(oldest, "Restore")
+    expect(page.get_by_role("dialog")).to_contain_text("changes as follows")
+    assert force("Restore", lambda: call(member, "kv/deleterange", key=b64("k"))) == ("first", None)
 
 
 def test_password_of_a_user_who_has_none_is_refused(member, open_page):

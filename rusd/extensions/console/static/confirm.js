@@ -12,6 +12,7 @@
 //   label                    the submit button's text, or a function of (data, values)
 //   isDangerous              makes that button red, and gives Cancel the focus
 //   canForce                 after a conflict, also offers to apply it to whatever the data is by then: `values.isForced`
+//   forceLabel               the text of that offer
 //   apply(data, values, setProgress)   sends the request, and returns the text that reports its success
 //
 // On submit, the data is read again. If its facts differ, the dialog shows the difference and asks again. Where the API
@@ -166,7 +167,7 @@ class Confirmation {
 			action.canForce &&
 				this.hadConflict &&
 				!refusal &&
-				paragraph(button('Proceed even if it changes again', force, 'destructive')),
+				paragraph(button(action.forceLabel ?? 'Proceed even if it changes again', force, 'destructive')),
 			h(
 				'footer',
 				{},

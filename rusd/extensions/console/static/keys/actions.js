@@ -21,6 +21,18 @@ const writeKey = (key, entry, { isForced }, operation) =>
 	isForced ? writeIf(null, operation) : writeIfUnchanged(key, entry, operation);
 const requireEntry = (entry) => !entry && 'The key no longer exists.';
 
+// Puts a value. A key that exists keeps its lease, also one that was attached just before a forced put. A key that does not
+// exist gets `lease`.
+async function putValue({ key, value, lease }, entry, { isForced }) {
+	const update = putOp({ key, value, ignore_lease: true });
+	const create = putOp({ key, value, lease: lease ?? '0' });
+	if (!isForced) return writeIfUnchanged(key, entry, entry ? update : create);
+	return writeIf({ key, result: 'GREATER', mod_revision: 0 }, update).catch((error) => {
+		if (!(error instanceof Conflict)) throw error;
+		return writeIfUnchanged(key, null, create);
+	});
+}
+
 const EXPIRY_OPTIONS = [
 	['none', 'never'],
 	['ttl', 'after a TTL, with a new lease'],
@@ -102,7 +114,7 @@ export function editValue(key, shown) {
 			jsonError() && warning(`The value is no longer valid JSON: ${jsonError()}.`),
 		],
 		apply: async (entry, values) => {
-			await writeKey(key, entry, values, putOp({ key, value: toBytes(editor.value), ignore_lease: Boolean(entry?.lease) }));
+			await putValue({ key, value: toBytes(editor.value), lease: entry?.lease }, entry, values);
 			return 'Saved.';
 		},
 	});
@@ -169,7 +181,7 @@ export const restoreRevision = (old) =>
 			!entry && old.lease && !lease && warning('Its lease has ended, so the restored key will not expire.'),
 		],
 		apply: async ({ entry, lease }, values) => {
-			await writeKey(old.key, entry, values, putOp({ key: old.key, value: old.value, lease: lease ?? '0' }));
+			await putValue({ ...old, lease }, entry, values);
 			return 'Restored.';
 		},
 	});

@@ -1,6 +1,6 @@
 // Deletes all keys with a prefix, after showing how many and which they are.
 
-import { ApiError } from '../api.js';
+import { ApiError, call } from '../api.js';
 import { formatKey, parseKey, prefixRange } from '../bytes.js';
 import { confirm } from '../confirm.js';
 import { renderField, showToast } from '../dialog.js';
@@ -12,6 +12,7 @@ import { keyText, Pager, paragraph, renderKeyList } from '../widgets.js';
 import { KEY_HINT } from './actions.js';
 
 const PAGE_SIZE = 500;
+const DELETES_PER_TXN = 100; // --max-txn-ops is 128 by default
 
 export const choosePrefixToDelete = (proposed) =>
 	confirm({
@@ -45,12 +46,29 @@ async function listMoreKeys(prefix, plan) {
 	redraw();
 }
 
+// Deletes the keys that the prefix had at `revision`, and none that were created since. It takes several transactions.
+async function deleteListedKeys(prefix, revision, setProgress) {
+	const { kvs } = await range({ ...prefixRange(prefix), keys_only: true, revision });
+	let deleted = 0;
+	while (kvs.length) {
+		const success = kvs.splice(0, DELETES_PER_TXN).map(({ key }) => deleteOp({ key }));
+		const { responses } = await call('kv/txn', { success }).catch((error) => {
+			if (deleted) showToast(`Deleted ${pluralize(deleted, 'key')} before the failure.`, { isFailure: true });
+			throw error;
+		});
+		deleted += responses.filter((each) => each.response_delete_range.deleted > 0).length;
+		setProgress(`${pluralize(kvs.length, 'key')} left`);
+	}
+	return `Deleted ${pluralize(deleted, 'key')}.`;
+}
+
 const deletePrefix = (prefix) =>
 	confirm({
 		title: 'Delete all keys with this prefix?',
 		label: ({ count }) => `Delete ${pluralize(count, 'key')}`,
 		isDangerous: true,
 		canForce: true,
+		forceLabel: 'Delete only these keys, even if they change',
 		read: () => planDeletion(prefix),
 		facts: ({ count, newest, keys }) => [
 			pluralize(count, 'key'),
@@ -66,9 +84,10 @@ const deletePrefix = (prefix) =>
 			renderKeyList(plan.keys),
 			plan.pager.renderMore(plan.count, () => listMoreKeys(prefix, plan)),
 		],
-		apply: async ({ revision }, { isForced }) => {
+		apply: async ({ revision }, { isForced }, setProgress) => {
+			if (isForced) return deleteListedKeys(prefix, revision, setProgress);
 			const keys = prefixRange(prefix);
-			const response = await writeIf(isForced ? null : { ...keys, result: 'LESS', mod_revision: revision + 1 }, deleteOp(keys));
+			const response = await writeIf({ ...keys, result: 'LESS', mod_revision: revision + 1 }, deleteOp(keys));
 			return `Deleted ${pluralize(response.response_delete_range.deleted ?? 0, 'key')}.`;
 		},
 	});

@@ -15,6 +15,7 @@ const lineEndsOf = (text) => text.match(LINE_END) ?? [];
 export class Editor {
 	#lineEndsByText = new Map(); // of earlier texts, for undo and redo
 	#paste = null;
+	#usualLineEnd = '\n'; // outlasts the deletion of the last line end
 
 	constructor(original) {
 		this.original = original;
@@ -37,8 +38,8 @@ export class Editor {
 		const { text, lineEnds } = this;
 		const first = lineEndsOf(text.slice(0, start)).length;
 		const removed = lineEnds.slice(first, first + lineEndsOf(text.slice(start, end)).length);
-		const usual = lineEnds[first] ?? lineEnds.at(-1) ?? '\n';
-		const added = lineEndsOf(inserted).map((_, index) => pasted[index] ?? removed[index] ?? usual);
+		this.#usualLineEnd = lineEnds[first] ?? lineEnds.at(-1) ?? this.#usualLineEnd;
+		const added = lineEndsOf(inserted).map((_, index) => pasted[index] ?? removed[index] ?? this.#usualLineEnd);
 		if (removed.length || added.length) this.#lineEndsByText.set(text, lineEnds);
 		this.lineEnds = [...lineEnds.slice(0, first), ...added, ...lineEnds.slice(first + removed.length)];
 		this.text = text.slice(0, start) + inserted + text.slice(end);
