@@ -10,6 +10,10 @@ from rusd.testing import Member
 from rusd.testing.gateway import Gateway
 
 MAX_TXN_OPS = 5000
+SET_HIDDEN = """hidden => {
+    Object.defineProperty(document, 'hidden', {value: hidden, configurable: true});
+    document.dispatchEvent(new Event('visibilitychange'));
+}"""
 
 
 def _connect(member):

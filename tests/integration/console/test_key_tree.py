@@ -7,12 +7,7 @@ from playwright.sync_api import Page, Route, expect
 
 from rusd.testing import Member
 from tests.integration.console.conftest import OpenPage
-from tests.integration.console.steps import b64, call, click, put, submit
-
-_SET_HIDDEN = """hidden => {
-    Object.defineProperty(document, 'hidden', {value: hidden, configurable: true});
-    document.dispatchEvent(new Event('visibilitychange'));
-}"""
+from tests.integration.console.steps import SET_HIDDEN, b64, call, click, put, submit
 
 
 @pytest.fixture
@@ -38,27 +33,27 @@ def put_before_next_response(page: Page, member: Member, path: str, key: str) ->
 
 
 def test_tree_shows_a_prefix_created_while_the_tab_was_hidden(member: Member, page: Page) -> None:
-    page.evaluate(_SET_HIDDEN, True)
+    page.evaluate(SET_HIDDEN, True)
     put(member, {"c/new": ""})
-    page.evaluate(_SET_HIDDEN, False)
+    page.evaluate(SET_HIDDEN, False)
     expect(page.locator(".tree .label")).to_have_text(["a/", "b/", "c/"])
 
 
 def test_tree_shows_a_prefix_created_before_its_watch_began(member: Member, page: Page) -> None:
-    page.add_init_script(f"({_SET_HIDDEN})(true)")
+    page.add_init_script(f"({SET_HIDDEN})(true)")
     page.reload()
     expect(page.locator(".tree .count")).to_have_text(["1", "1"])
     put(member, {"c/new": ""})
-    page.evaluate(_SET_HIDDEN, False)
+    page.evaluate(SET_HIDDEN, False)
     expect(page.locator(".tree .label")).to_have_text(["a/", "b/", "c/"])
 
 
 def test_search_shows_a_key_created_before_its_watch_began(member: Member, page: Page) -> None:
-    page.evaluate(_SET_HIDDEN, True)
+    page.evaluate(SET_HIDDEN, True)
     page.get_by_role("searchbox").fill("a/")
     expect(page.locator(".tree .label")).to_have_text(["a/old"])
     put(member, {"a/new": ""})
-    page.evaluate(_SET_HIDDEN, False)
+    page.evaluate(SET_HIDDEN, False)
     expect(page.locator(".tree .label")).to_have_text(["a/new", "a/old"])
 
 
@@ -95,6 +90,13 @@ def test_link_selects_its_key_however_far_down_it_is(member: Member, page: Page)
         page.reload()
         expect(page.locator(".row.selected")).to_contain_text(number)
         expect(page.locator(".row.selected")).to_be_in_viewport()
+
+
+def test_list_of_changes_says_that_it_drops_old_entries(member: Member, page: Page) -> None:
+    for first in range(0, 300, 100):
+        put(member, {f"c/{n:03}": "x" + "é" * 50 for n in range(first, first + 100)})
+    expect(page.locator(".feed li").first).to_contain_text("c/299xéé")
+    expect(page.locator(".feed li").last).to_have_text("Earlier changes are no longer listed.")
 
 
 @pytest.mark.soak

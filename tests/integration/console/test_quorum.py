@@ -6,7 +6,16 @@ from playwright.sync_api import expect
 
 import rusd.testing
 from tests.integration.console.conftest import OpenPage
-from tests.integration.console.steps import b64, call, click, enable_auth, log_in, put, submit
+from tests.integration.console.steps import (
+    SET_HIDDEN,
+    b64,
+    call,
+    click,
+    enable_auth,
+    log_in,
+    put,
+    submit,
+)
 from tests.support.members import free_ports
 
 
@@ -138,23 +147,38 @@ def test_keys_page_starts_over_when_the_member_returns_with_other_data(open_page
         page.context.set_offline(False)
         expect(page.get_by_role("treeitem")).to_have_text(["both", "restored"])
         expect(page.locator("pre.value")).to_have_text("after")
+        page.get_by_role("link", name="Keys", exact=True).click()
+        expect(page.locator(".feed")).to_contain_text("If it was restored")
 
 
-def test_list_of_changes_says_where_it_starts_over_after_a_restart(open_page) -> None:
+def test_list_of_changes_continues_after_an_outage_or_says_what_is_missing(open_page) -> None:
     """Otherwise the list would suggest that nothing has changed during the outage."""
     with rusd.testing.server() as member:
         page = open_page(f"{member.client_url}/console#/keys")
         changes = page.get_by_role("region", name="Key", exact=True)
-        expect(changes).to_contain_text("Watching for changes after revision 1…")
+        links = changes.get_by_role("link")
+        page.get_by_role("searchbox").fill("q/")
+        expect(changes).to_contain_text("q/: Watching for changes after revision 1…")
+        put(member, {"q/before": ""})
+        expect(links).to_have_text(["q/before"])
         page.context.set_offline(True)
         member.kill()
         member.start()
-        put(member, {"during": ""})
+        put(member, {"q/during": ""})
         page.context.set_offline(False)
-        expect(changes).to_contain_text("Watching for changes after revision 2…")
-        put(member, {"after": ""})
-        expect(changes.get_by_role("link")).to_have_text(["after"])
-        expect(page.get_by_role("treeitem")).to_have_text(["after", "during"])
+        expect(changes).to_contain_text("The member has restarted.")
+        put(member, {"q/after": ""})
+        expect(links).to_have_text(["q/after", "q/during", "q/before"])
+        expect(page.get_by_role("treeitem")).to_have_text(["q/after", "q/before", "q/during"])
+
+        page.evaluate(SET_HIDDEN, True)  # A hidden tab gives up its watch.
+        for key in ("q/compacted", "q/compacted", "q/kept"):
+            put(member, {key: ""})
+        call(member, "kv/compaction", revision=7, physical=True)
+        page.evaluate(SET_HIDDEN, False)
+        expect(changes).to_contain_text("Any changes in revisions 5 to 6 are missing")
+        expect(links).to_have_text(["q/kept", "q/after", "q/during", "q/before"])
+        expect(page.get_by_role("treeitem")).to_have_count(5)
 
 
 def test_group_that_cannot_be_listed_says_why(member, open_page) -> None:

@@ -12,17 +12,37 @@ const RATE_WINDOW_MS = 5000;
 const MAX_BYTES_PER_WINDOW = 20e6;
 
 export class Feed {
-	state = 'disconnected'; // or 'connected', or one of the final states 'canceled' and 'overloaded'
-	events = [];
+	state = 'disconnected'; // or 'connected', or 'canceled' or 'overloaded', which last until `attach`
+	events = []; // the newest first; an entry with a `note` says where the list is incomplete
 	total = 0;
 	startedAt = Date.now();
 	#window = { startedAt: 0, bytes: 0 };
 	#connection = null;
 
-	// Watches key `ranges` from `revision` on. It passes each event to `onEvent`, and lists those that `isListed` accepts.
-	constructor({ ranges, revision, onEvent, isListed }) {
-		Object.assign(this, { ranges, onEvent, isListed, startsAfter: revision - 1 });
+	// Watches key `ranges` from `revision` on, and lists the events whose keys `isListed` accepts.
+	constructor({ ranges, revision, isListed }) {
+		Object.assign(this, { ranges, isListed, startsAfter: revision - 1 });
 		this.nextRevisions = ranges.map(() => revision);
+	}
+
+	// Passes the events from `revision` on to a newly loaded tree. The list continues where it was, unless a restore has
+	// taken the member's revision back.
+	attach(tree, revision) {
+		this.disconnect();
+		this.state = 'disconnected';
+		this.onEvent = (event) => event.revision >= revision && tree.applyEvent(event);
+		this.nextRevisions = this.nextRevisions.map((next) => Math.min(next, revision));
+	}
+
+	addNote(note) {
+		this.events.unshift({ note });
+	}
+
+	// Continues at the oldest revision that a compaction has left.
+	skipTo(revision) {
+		const range = `${formatCount(Math.min(...this.nextRevisions))} to ${formatCount(revision - 1)}`;
+		this.addNote(`Any changes in revisions ${range} are missing, because the history was compacted.`);
+		this.nextRevisions = this.nextRevisions.map((next) => Math.max(next, revision));
 	}
 
 	// Resumes the watch unless it is running, and waits for its first response. Throws ApiError.
@@ -57,7 +77,8 @@ export class Feed {
 		}
 	}
 
-	receive({ canceled, watch_id: watchId, events: encoded = [] }) {
+	receive({ canceled, compact_revision: compacted, watch_id: watchId, events: encoded = [] }) {
+		if (compacted > 0) this.skipTo(Number(compacted));
 		const events = encoded.map(decodeEvent);
 		this.state = canceled ? 'canceled' : this.exceedsRate(events) ? 'overloaded' : 'connected';
 		if (this.state !== 'connected') return this.disconnect();
@@ -65,12 +86,13 @@ export class Feed {
 		events.forEach(this.onEvent);
 		const listed = events.filter(({ key }) => this.isListed(key));
 		this.total += listed.length;
-		for (const event of listed.slice(-MAX_LISTED_EVENTS)) {
+		for (const event of listed.slice(-MAX_LISTED_EVENTS - 1)) {
 			const [latest] = this.events;
 			const isRepeat = latest?.key === event.key && !event.deleted && !latest.deleted;
-			this.events.unshift({ ...event, repeats: isRepeat ? this.events.shift().repeats + 1 : 1 });
+			const { id = Symbol(), repeats = 0 } = isRepeat ? this.events.shift() : {};
+			this.events.unshift({ ...event, id, repeats: repeats + 1 });
 		}
-		this.events.splice(MAX_LISTED_EVENTS);
+		if (this.events.splice(MAX_LISTED_EVENTS).length) this.events.push({ note: 'Earlier changes are no longer listed.' });
 	}
 
 	exceedsRate(events) {
@@ -83,17 +105,19 @@ export class Feed {
 		return h(
 			'ol',
 			{ class: 'feed' },
-			this.events.map((event) => (event.view ??= renderEvent(event))),
+			this.events.map((event) => (event.view ??= event.note ? h('li', { class: 'note' }, event.note) : renderEvent(event))),
 		);
 	}
 }
 
-const renderEvent = ({ key, value, deleted, version, revision, repeats }) =>
+const PREVIEW = /^[^]{0,80}[\x80-\xbf]{0,3}/; // 80 bytes, and the rest of their last character
+
+const renderEvent = ({ id, key, value, deleted, version, revision, repeats }) =>
 	h(
 		'li',
-		{ class: deleted && 'deleted' },
+		{ key: id, class: deleted && 'deleted' },
 		h('span', { class: 'revision' }, formatCount(revision)),
 		h('span', { class: 'event-type' }, deleted ? 'deleted' : version === 1 ? 'new' : repeats > 1 ? `put ×${repeats}` : 'put'),
 		keyLink(key),
-		muted(!deleted && (decodeText(value.slice(0, 80)) ?? formatBytes(value.length))),
+		muted(!deleted && (decodeText(value.match(PREVIEW)[0]) ?? formatBytes(value.length))),
 	);

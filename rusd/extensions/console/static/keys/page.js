@@ -18,6 +18,7 @@ export class KeysPage {
 	expanded = new Set();
 	detail = null;
 	showsChanges = false; // a phone shows either the tree or the other pane
+	wantsTreeFocus = false; // the user has left the search box by key, perhaps before its results have arrived
 	revealedIn = null; // the listing in which the open key has been revealed
 
 	constructor(signal) {
@@ -29,15 +30,18 @@ export class KeysPage {
 	list() {
 		const text = this.searchText.trim();
 		this.listing?.stop();
-		this.listing = new Resource(this.signal, 1000, (previous, signal) => {
-			if (!previous) this.listing?.value?.feed.disconnect();
-			return loadListing(text, this.expanded, previous, signal);
-		});
+		this.listing?.value?.feed.disconnect();
+		this.listing = null;
+		// After a restart of the member, the resource passes no previous value, but still has it.
+		this.listing = new Resource(this.signal, 1000, (trusted, signal) =>
+			loadListing({ text, expanded: this.expanded, previous: this.listing?.value, hasRestarted: !trusted }, signal),
+		);
 		redraw();
 	}
 
 	search(text, delayMs) {
 		this.searchText = text;
+		this.wantsTreeFocus = false;
 		clearTimeout(this.searchTimer);
 		this.searchTimer = setTimeout(() => this.list(), delayMs);
 	}
@@ -47,6 +51,13 @@ export class KeysPage {
 		this.detail = path ? new KeyDetail(this.signal, decodePath(path)) : null;
 		this.revealedIn = null;
 		this.followsLink = true;
+	}
+
+	afterDraw(listing) {
+		this.reveal(listing);
+		if (!this.wantsTreeFocus || listing.text !== this.searchText.trim()) return;
+		this.wantsTreeFocus = false;
+		if (document.activeElement.id === 'search') listing.treeView.element.focus();
 	}
 
 	// Selects the open key in the tree. A linked key that is too far down a long level is searched for instead.
@@ -74,7 +85,7 @@ export class KeysPage {
 		const listing = this.listing.value;
 		return h(
 			'div',
-			{ class: this.detail || this.showsChanges ? 'panes opened' : 'panes', ondraw: () => listing && this.reveal(listing) },
+			{ class: this.detail || this.showsChanges ? 'panes opened' : 'panes', ondraw: () => listing && this.afterDraw(listing) },
 			h(
 				'section',
 				{ class: this.listing.error || listing?.feed.state === 'overloaded' ? 'index stale-tree' : 'index' },
@@ -93,7 +104,7 @@ export class KeysPage {
 	renderTools() {
 		const onkeydown = (event) => {
 			if (event.key === 'Escape') this.search('', 0);
-			else if (event.key === 'ArrowDown' || event.key === 'Enter') this.listing.value?.treeView.element.focus();
+			else if (event.key === 'ArrowDown' || event.key === 'Enter') this.wantsTreeFocus = true;
 			else return;
 			event.preventDefault();
 		};
@@ -141,7 +152,6 @@ export class KeysPage {
 
 	renderChanges(listing) {
 		const { feed, text } = listing ?? {};
-		// A feed starts over when the member restarts, so an empty one must not suggest that nothing has changed meanwhile.
 		const summary = () =>
 			feed.total
 				? `${pluralize(feed.total, 'change')} in ${formatDuration((Date.now() - feed.startedAt) / 1000)}`
