@@ -7,7 +7,7 @@ import { AccessPage } from './access/page.js';
 import { renderBanner, renderBar, showShortcuts, toggleTheme } from './bar.js';
 import { ClusterPage } from './cluster/page.js';
 import { pollQuotas } from './cluster/quotas.js';
-import { clearToasts, closeDialog, isOpen, renderDialog, renderToasts } from './dialog.js';
+import { clearToasts, closeDialog, isOpen, renderDialog, renderToasts, showToast } from './dialog.js';
 import { draw, drawWith, h, redraw, render, withRedraw } from './dom.js';
 import { HistoryPage } from './history.js';
 import { KeysPage } from './keys/page.js';
@@ -107,6 +107,24 @@ function onKeyDown(event) {
 	} else active?.page.onKeyDown?.(event);
 }
 
+// Other clients' changes move rows under a resting pointer. A click counts only for the control to which the pointer was
+// moved. After a click, a key press or a turn of the wheel, the user expects the page to change.
+let pointedAt = null;
+const controlOf = ({ target }) => target.closest?.('a, button, summary, [role=treeitem]');
+
+function ignoreMovedClick(event) {
+	const clicked = controlOf(event);
+	if (event.detail && pointedAt && clicked && clicked !== pointedAt) {
+		event.preventDefault();
+		event.stopPropagation();
+		showToast('The list changed under the pointer, so the click was ignored.');
+	}
+	pointedAt = null;
+}
+
+addEventListener('mousemove', (event) => (pointedAt = controlOf(event)));
+for (const type of ['keydown', 'wheel', 'hashchange']) addEventListener(type, () => (pointedAt = null), { capture: true });
+addEventListener('click', ignoreMovedClick, { capture: true });
 document.addEventListener('keydown', withRedraw(onKeyDown));
 addEventListener('hashchange', draw);
 addEventListener('resize', redraw);

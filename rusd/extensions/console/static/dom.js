@@ -7,29 +7,30 @@ const descriptions = new WeakMap(); // what each element was last drawn from
 
 // Describes an element: h('button', {class: 'quiet', onclick: f}, 'Text', child). Text is never parsed as HTML. `style`
 // is an object, because the Content Security Policy forbids the style attribute. `ondraw(element)` runs after each
-// update. An element is replaced, not updated, if its `key` changes.
+// update. An element is replaced, not updated, if its `key` changes. Each item of a list needs a key if it has a control:
+// the element, and so the focus, then follows the item when other items come and go.
 export const h = (tag, properties, ...children) => ({ tag, properties, children });
 
 // Updates the children of `parent` in place, so that they keep their focus and scroll position. A description that is
 // the same object as before is skipped, so a view can cache an expensive part.
 export function render(parent, ...children) {
-	let node = parent.firstChild;
-	for (const child of children.flat(Infinity)) {
-		const next = node?.nextSibling;
-		if (!node) update(parent.appendChild(create(child)), child);
-		else if (canReuse(node, child)) update(node, child);
-		else {
-			const created = create(child);
-			node.replaceWith(created);
-			update(created, child);
-		}
-		node = next;
-	}
-	while (node) {
-		const next = node.nextSibling;
-		node.remove();
-		node = next;
-	}
+	const wanted = children.flat(Infinity);
+	const old = [...parent.childNodes];
+	const unused = new Set(old);
+	const byKey = new Map(old.map((node) => [descriptions.get(node)?.properties.key, node]));
+	const nodes = wanted.map((child, index) => {
+		const key = child?.properties?.key;
+		const candidates = [old[index], key !== undefined && byKey.get(key)];
+		return candidates.find((node) => node && canReuse(node, child) && unused.delete(node)) ?? create(child);
+	});
+	// Removals come first, so that the remaining nodes need not move. A node that moves loses the focus.
+	for (const node of unused) node.remove();
+	let next = parent.firstChild;
+	nodes.forEach((node, index) => {
+		if (node === next) next = node.nextSibling;
+		else parent.insertBefore(node, next);
+		update(node, wanted[index]);
+	});
 }
 
 function create(child) {

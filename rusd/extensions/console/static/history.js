@@ -174,7 +174,7 @@ export class HistoryPage {
 		};
 		const summary = h('summary', { onclick }, keyText(entry.key), ' ', muted(formatBytes(entry.value.length)));
 		const open = expandedKeys.has(entry.key);
-		return h('li', {}, h('details', { open }, summary, open && renderValue(entry)));
+		return h('li', { key: entry.key }, h('details', { open }, summary, open && renderValue(entry)));
 	}
 }
 

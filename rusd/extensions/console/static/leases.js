@@ -95,7 +95,7 @@ const renderFirstKeys = ({ id, keys }) => [
 const renderRow = (lease, keys) =>
 	h(
 		'li',
-		{},
+		{ key: lease.id },
 		h('code', {}, leaseLink(lease.id)),
 		h(
 			'span',

@@ -7,14 +7,14 @@ import { formatCount, formatLeaseId } from './format.js';
 
 export const button = (text, onclick, className) => h('button', { type: 'button', class: className, onclick }, text);
 export const toggleButton = (text, isPressed, onclick) =>
-	h('button', { class: 'quiet', 'aria-pressed': String(isPressed), onclick }, text);
+	h('button', { key: text, class: 'quiet', 'aria-pressed': String(isPressed), onclick }, text);
 export const paragraph = (...children) => h('p', {}, children);
 export const warning = (...children) => h('p', { class: 'warning' }, children);
 export const muted = (...children) => h('span', { class: 'muted' }, children);
 export const empty = (...children) => h('p', { class: 'empty' }, children);
 export const headline = (text) => h('h1', { class: 'headline' }, text);
 export const keyText = (key) => h('code', {}, formatKey(key));
-export const keyLink = (key) => h('a', { href: `#/keys/${encodePath(key)}` }, formatKey(key));
+export const keyLink = (key) => h('a', { key, href: `#/keys/${encodePath(key)}` }, formatKey(key));
 export const leaseLink = (id) => h('a', { href: `#/leases/${formatLeaseId(id)}` }, formatLeaseId(id));
 
 // Draws [[name, value], …] as a description list. False pairs are left out.
@@ -69,7 +69,7 @@ export const renderKeyList = (keys, renderKey = keyText) =>
 	h(
 		'ul',
 		{ class: 'key-list', tabindex: 0, 'aria-label': 'Keys' },
-		keys.map((key) => h('li', {}, renderKey(key))),
+		keys.map((key) => h('li', { key }, renderKey(key))),
 	);
 
 export async function copyToClipboard(text, report = 'Copied.') {

@@ -62,7 +62,7 @@ const renderList = (title, addButton, items) =>
 	);
 
 const renderItem = (name, details, buttons) =>
-	h('li', {}, h('strong', {}, formatName(name)), h('div', {}, details), buttons && h('div', { class: 'actions' }, buttons));
+	h('li', { key: name }, h('strong', {}, formatName(name)), h('div', {}, details), buttons && h('div', { class: 'actions' }, buttons));
 
 const revokeButton = (label, onclick) => h('button', { class: 'quiet', 'aria-label': label, title: label, onclick }, '×');
 
@@ -71,7 +71,7 @@ function renderUser(access, name) {
 	const renderTag = (role) =>
 		h(
 			'span',
-			{ class: 'tag' },
+			{ key: role, class: 'tag' },
 			formatName(role),
 			canChange(access) &&
 				!isRequired(access, name, role) &&
@@ -96,7 +96,9 @@ function renderRole(access, role) {
 	if (role === 'root') return renderItem(role, paragraph('full access'), null);
 	const grants = access.roles.get(role);
 	const renderGrant = (grant) =>
-		paragraph(
+		h(
+			'p',
+			{ key: describeGrant(grant) },
 			describeGrant(grant),
 			canChange(access) && revokeButton('Revoke this permission', () => actions.revokePermission(access, role, grant)),
 		);

@@ -9,7 +9,7 @@ import { paragraph } from '../widgets.js';
 const webUrl = ({ clientUrls }) => clientUrls.find((url) => /^https?:/.test(url));
 
 export const consoleLink = (member, text, className = '', hash = '') =>
-	webUrl(member) && h('a', { class: `button ${className}`, href: `${webUrl(member)}/console${hash}` }, text);
+	webUrl(member) && h('a', { key: member.id, class: `button ${className}`, href: `${webUrl(member)}/console${hash}` }, text);
 
 // Offers the two ways to an action that only `member` itself accepts: its console, and a `rusd ctl` command.
 export const referTo = (member, title, subcommand, ...words) =>

@@ -38,7 +38,7 @@ function renderMember(member, maxLag) {
 	const address = (clientUrls[0] ?? peerUrls[0]).replace(/^https?:\/\//, '');
 	return h(
 		'tr',
-		{ class: !status && 'down' },
+		{ key: member.id, class: !status && 'down' },
 		h(
 			'th',
 			{ scope: 'row' },

@@ -76,7 +76,7 @@ export class ClusterPage {
 		const others = cluster().members.filter((each) => each !== cluster().local);
 		return h(
 			'li',
-			{ class: level },
+			{ key: `${remedy} ${member?.id}`, class: level },
 			paragraph(h('strong', {}, text), ' ', advice, needsSpace && isNearQuota(member ?? {}) && this.largestPrefix.value?.text),
 			remedy === 'other-consoles' && others.map((each) => consoleLink(each, `Open ${each.name}`)),
 			remedy === 'start' && button('Show the command', () => showStartCommand(member)),

@@ -60,7 +60,7 @@ function renderRows({ quota, usage, omitted = 0, is_counting: isCounting }, expa
 		rest > 0 &&
 			h(
 				'tr',
-				{},
+				{ key: quota.prefix ?? '' },
 				h(
 					'td',
 					{ colspan: 3 },

@@ -136,7 +136,7 @@ export class KeyDetail {
 		const renderRevision = (entry) =>
 			h(
 				'li',
-				{},
+				{ key: entry.revision },
 				paragraph(
 					h('strong', {}, formatCount(entry.revision)),
 					' ',

@@ -20,15 +20,17 @@ export class TreeView {
 		this.tree = tree;
 	}
 
-	// The index of the cursor's row. If that row is gone, the keyboard continues from where it was.
+	// The index of the cursor's row, or -1 if there is none. A row that takes the place of a deleted one is not selected.
 	get activeIndex() {
 		const { rows } = this.tree;
-		if (this.cursor && rows[this.#lastIndex] !== this.cursor) {
+		if (!this.cursor) return -1;
+		if (rows[this.#lastIndex] !== this.cursor) {
 			const { start, level, isLeaf, more } = this.cursor;
 			const index = rows.findIndex((row) => row.start === start && row.level === level && row.isLeaf === isLeaf && row.more === more);
-			if (index >= 0) [this.cursor, this.#lastIndex] = [rows[index], index];
+			if (index < 0) return -1;
+			[this.cursor, this.#lastIndex] = [rows[index], index];
 		}
-		return Math.max(0, Math.min(this.#lastIndex, rows.length - 1));
+		return this.#lastIndex;
 	}
 
 	view(selectedKey) {
@@ -47,6 +49,7 @@ export class TreeView {
 				tabindex: 0,
 				'aria-label': 'Keys',
 				'aria-activedescendant': drawn[activeIndex - first] && `row-${activeIndex}`,
+				onfocus: () => (this.cursor ??= rows[0]),
 				onscroll: ({ target }) => (this.scrollTop = target.scrollTop),
 				onkeydown: (event) => this.onKeyDown(event),
 				ondraw: (element) => this.afterDraw(element, drawn),
@@ -64,7 +67,7 @@ export class TreeView {
 		for (const { more } of drawn) if (more) this.tree.load(more);
 		if (!this.mustScroll || !element.clientHeight) return; // a phone hides the tree while a key is open
 		this.mustScroll = false;
-		const top = this.activeIndex * ROW_HEIGHT;
+		const top = this.#lastIndex * ROW_HEIGHT;
 		element.scrollTop = Math.min(top, Math.max(element.scrollTop, top + ROW_HEIGHT - element.clientHeight));
 		this.scrollTop = element.scrollTop;
 		redraw();
@@ -84,6 +87,7 @@ export class TreeView {
 		return h(
 			'div',
 			{
+				key: row,
 				id: `row-${index}`,
 				class: [...classes, this.tree.highlightOf(row)].filter(Boolean).join(' '),
 				role: 'treeitem',
@@ -120,11 +124,14 @@ export class TreeView {
 	onKeyDown(event) {
 		const { tree, activeIndex } = this;
 		const row = tree.rows[activeIndex];
-		if (!row || event.ctrlKey || event.metaKey || event.altKey) return;
+		if (event.ctrlKey || event.metaKey || event.altKey) return;
 		const page = Math.floor(this.element.clientHeight / ROW_HEIGHT) - 1;
 		const offsets = { ArrowDown: 1, ArrowUp: -1, PageDown: page, PageUp: -page, Home: -Infinity, End: Infinity };
-		const isExpanded = tree.isExpanded(row);
-		if (event.key in offsets) this.moveTo(activeIndex + offsets[event.key]);
+		const offset = offsets[event.key];
+		const isExpanded = row && tree.isExpanded(row);
+		// If the cursor's row is gone, the next one already has its index.
+		if (offset) this.moveTo(this.#lastIndex + offset - Number(!row && offset > 0));
+		else if (!row) return;
 		else if (event.key === 'Enter' || event.key === ' ') this.activate(row);
 		else if (event.key === 'ArrowRight' && isExpanded) this.moveTo(activeIndex + 1);
 		else if (event.key === (isExpanded ? 'ArrowLeft' : 'ArrowRight') && !row.isLeaf) this.activate(row);

@@ -85,7 +85,7 @@ export function renderUsage({ groups = [], count }, prefix, onSelect) {
 				: button(formatKey(name.slice(prefix.length)), () => onSelect(name), 'quiet');
 		return h(
 			'tr',
-			{},
+			{ key: name },
 			h('th', { scope: 'row' }, title),
 			[formatCount(keys), formatBytes(size), formatBytes(oldSize)].map((text) => h('td', {}, text)),
 			h(
