@@ -442,10 +442,10 @@ def test_open_pages_follow_leader_failover(three_members: Cluster, open_page: Op
     leader.start()
     for page in pages:
         expect(page.get_by_role("heading", level=1)).to_contain_text("All 3 members are up")
-    # The Keys page starts over after the restart, and lists only the changes from then on.
-    expect(keys.get_by_text("Watching for changes")).to_be_visible()
     put(leader, {"after": "2"})
+    expect(keys.get_by_text("The member has restarted.")).to_be_visible()
     expect(keys.get_by_role("link", name="after")).to_be_visible()
+    expect(keys.get_by_text("202 changes in")).to_be_visible()  # None is lost or counted twice.
     expect(keys.get_by_role("alert").filter(has_text="is unreachable")).to_have_count(0)
 
 
