@@ -32,11 +32,15 @@ def record_start(config: Config, machine: MachineRecord, applier: Applier, log: 
     """Records whose data the machine has opened, before the member votes or serves. Raises OSError.
 
     The data's list of members may be older than the machine's, so it is recorded only if the
-    member is another one than before.
+    member is another one than before, and is new or serves alone.
     """
     membership = applier.membership
     known = machine.state, machine.cluster_id, machine.own.ID
     if known == (MachineRecord.MEMBER, membership.cluster_id, membership.local_id):
+        return
+    voters = membership.conf_state.voters
+    is_same_cluster = known[:2] == (MachineRecord.MEMBER, membership.cluster_id)
+    if is_same_cluster and len(voters) > 1 and membership.local_id in voters:
         return
     try:
         _snapshot_writer(config, applier)()

@@ -4,10 +4,12 @@ import asyncio
 from collections.abc import Awaitable
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 from google.protobuf.message import DecodeError
 
+from rusd.config.machine import read_machine
 from rusd.config.url import LookupFailedError, look_up_hosts, same_urls
 from rusd.maintenance.job import MemberJob, Parts
 from rusd.maintenance.revision_times import RevisionTimeIndex
@@ -152,8 +154,23 @@ class ClusterProber(MemberJob):
             if superseded == list(view.own_state.superseded):
                 return view
 
+    async def _recorded_peers(self) -> list[PeerUrls]:
+        """Returns the members that the machine knows, if this member reaches none. Its data may be
+        an old copy, all of whose members have since moved or left.
+        """
+        if not self._config.pki_dir or self.has_leader or self.connected_members():
+            return []
+        pki_dir = Path(self._config.pki_dir)
+        try:
+            machine = await self._loop.run_in_executor(self._executor, read_machine, pki_dir)
+        except OSError as error:
+            self._throttle.event("warn", "machine", "cannot read the known members", error=error)
+            return []
+        return [sorted_peer_urls(each.peerURLs) for each in machine.others]
+
     async def _probe_once(self) -> ClusterView:
         own_urls = await self._actual_urls()
+        recorded = await self._recorded_peers()
         raw = self._replica.raw
         summary = self.data_summary()
         expected = (
@@ -179,7 +196,7 @@ class ClusterProber(MemberJob):
                 self._passwords.knows_password,
             )
 
-        targets = dict.fromkeys((*expected, *self._last_contact_at))
+        targets = dict.fromkeys((*expected, *recorded, *self._last_contact_at))
         replies = await asyncio.gather(*(probe_at(urls) for urls in targets if urls != own_urls))
         client_urls = sorted_peer_urls(url.text for url in self._config.advertise_client_urls)
         leaderless_s = 0.0 if self.has_leader else self._loop.time() - self._had_leader_at

@@ -15,6 +15,7 @@ from rusd.cli.setup import founding
 from rusd.cli.setup.host import Connection
 from rusd.cli.setup.machine import Machine, Place, Request
 from rusd.cli.setup.methods import CALL_TIMEOUT_S, JOIN
+from rusd.cli.setup.survey import Survey
 from rusd.client.errors import StatusError
 from rusd.client.options import Options
 from rusd.config.machine import MACHINE_FILE
@@ -115,6 +116,9 @@ def _return(machine: Machine, record: MachineRecord, token: Token, request: Requ
     if machine.is_set_up:
         founding.check_repetition(machine, request)
         if stored is not None and _is_spent(stored, token):
+            survey = Survey.take(machine, machine.stored_settings())
+            if survey.members is not None and survey.own is None:
+                raise _not_listed_error(machine)
             founding.restore_context(machine)
             machine.host.echo(f"This machine is already set up, in {machine.config_file}.")
             return
@@ -138,11 +142,7 @@ def _return(machine: Machine, record: MachineRecord, token: Token, request: Requ
     if is_foreign:
         raise _other_cluster_error(machine)
     if not is_listed or call.cluster_id not in (0, joined.header.cluster_id):
-        raise CommandError(
-            "this machine has been a member, but the token's cluster does not have that member: it "
-            "was removed, or the cluster was restored without it. Nothing was changed. Run "
-            f"{machine.suggest('reset')}, and repeat this command"
-        )
+        raise _not_listed_error(machine)
     if not joined.HasField("state"):
         if not machine.supervisor.is_running(settings) or stored is None:
             raise CommandError(
@@ -208,6 +208,14 @@ def _confirm_removal(machine: Machine, plan: pb.JoinResponse) -> None:
             f"{lost} cannot be reached, but neither can {others}, so it may not be the lost one. "
             "Nothing was changed. To remove it for good, add --yes"
         )
+
+
+def _not_listed_error(machine: Machine) -> CommandError:
+    return CommandError(
+        "this machine has been a member, but the token's cluster does not have that member: it "
+        "was removed, or the cluster was restored without it. Nothing was changed. Run "
+        f"{machine.suggest('reset')}, and `rusd join` with an unused token"
+    )
 
 
 def _other_cluster_error(machine: Machine) -> CommandError:

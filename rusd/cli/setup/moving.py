@@ -14,8 +14,10 @@ from rusd.cli.ctl.errors import CommandError
 from rusd.cli.setup.founding import refuse_if_retired
 from rusd.cli.setup.machine import Machine, Place, Request
 from rusd.cli.setup.survey import Survey
+from rusd.config import ConfigError
 from rusd.config.url import Url
 from rusd.maintenance.diagnostics import display_name
+from rusd.pb.rpc_pb2 import Member
 
 
 def move_machine(machine: Machine, request: Request) -> None:
@@ -41,6 +43,9 @@ def move_machine(machine: Machine, request: Request) -> None:
         if settings == stored and is_registered and survey.is_running:
             machine.host.echo(f"This machine is already at {new.address}.")
             return
+        record = machine.record()
+        if not record.is_moving and _has_address(machine, before.initial_advertise_peer_urls):
+            _check_others_stay(survey, record.others)
         machine.supervisor.stop(stored)
         record = machine.record()
         record.is_moving = True
@@ -68,6 +73,29 @@ def _check_cluster(machine: Machine, survey: Survey, peer_urls: Sequence[str]) -
                 f"the member {display_name(member)} has the address {member.peerURLs[0]}, and "
                 "nothing was changed. Choose another, or move or remove that member first"
             )
+
+
+def _check_others_stay(survey: Survey, known: Sequence[Member]) -> None:
+    """Fails unless this member and those that respond at their registered URLs are a quorum.
+
+    A silent member may be moving too, and two members that have both moved cannot find each other.
+    """
+    voters = [each for each in known if not each.isLearner]
+    responding = {each.state.member_id for each in survey.replies}
+    silent = [display_name(each) for each in voters if each.ID not in responding]
+    if survey.members is None and 2 * len(silent) > len(voters):
+        raise CommandError(
+            f"the cluster has no quorum, and {' and '.join(silent)} cannot be reached. Nothing was "
+            "changed. Start the other members, or let their moves finish, and repeat this command"
+        )
+
+
+def _has_address(machine: Machine, urls: Sequence[Url]) -> bool:
+    try:
+        machine.host.check_ports((), _testable(urls, urls))
+    except ConfigError:
+        return False
+    return True
 
 
 def _changed_flags(stored: Mapping[str, str], old: Place, new: Place) -> dict[str, str]:

@@ -90,7 +90,8 @@ def test_machine_that_is_removed_while_down_retires(three: list[Machine], keeps_
     m1, m2, m3 = three
     m3.kill()
     m1.rusd("ctl", "member", "remove", "m3")
-    assert "does not have that member" in m3.rusd("join", m1.invite(), *m3.options, code=1)
+    for token in m1.invite(), m3.token:
+        assert "does not have that member" in m3.rusd("join", token, *m3.options, code=1)
     if not keeps_data:
         shutil.rmtree(m3.directory / "data")
     m3.start("--config-file", str(m3.directory / "rusd.yaml"), until=b"")
@@ -149,6 +150,20 @@ def test_machines_move_one_at_a_time(three: list[Machine], tmp_path: Path) -> No
     assert hosts == [f"https://127.0.0.{number}" for number in (1, 2, 3)]
     assert value_on(m1) == b"hello"
     wait_for(lambda: "CRITICAL" not in m3.doctor(), TIMEOUT_S, "a healthy cluster")
+
+
+def test_machine_moves_after_missing_the_leaders_move(three: list[Machine]) -> None:
+    m1, m2, m3 = three
+    m3.kill()
+    move(m2, "127.0.0.2")
+    m2.rusd("ctl", "move-leader", "m2")
+    move(m3, "127.0.0.3")
+    m3.wait_for_voters(m1, m2, m3)
+
+    # The silent members may be moving too.
+    m1.kill()
+    m2.kill()
+    assert "has no quorum" in m3.local("move", "--address=127.0.0.4", code=1)
 
 
 def test_learner_that_has_moved_is_still_promoted(tmp_path: Path) -> None:

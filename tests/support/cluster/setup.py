@@ -83,6 +83,7 @@ class Machine:
         self.start("init", *self.options, *arguments)
 
     def join(self, token: str, *arguments: str) -> None:
+        self.token = token
         self.start("join", token, *self.options, *arguments)
 
     def restart(self, until: bytes = _READY) -> None:
