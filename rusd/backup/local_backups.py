@@ -2,7 +2,7 @@
 
 A local backup is a RocksDB checkpoint in `member/backups/<revision>`. Its table files are hard
 links, so it takes space only for the files that the database has replaced since. It has the keys,
-and the history that was not compacted yet. `rusd.maintenance.local_backups` has the schedule.
+and the history that was not compacted yet. `local_backup_job` has the schedule.
 
 Invariants:
 

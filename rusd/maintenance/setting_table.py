@@ -27,6 +27,7 @@ INIT_RETENTION: Final = "1h"
 ARCHIVE_URL: Final = "archive-url"
 NO_ARCHIVE: Final = "none"
 """The value of `archive-url` that turns a cluster's archive off."""
+LOCAL_BACKUP_SHARE: Final = "local-backup-share"
 AUDIT_LOG: Final = "audit-log"
 AUDIT_STREAMS: Final = ("stdout", "stderr", "systemd/journal")
 
@@ -77,6 +78,12 @@ def _parse_quota(text: str) -> int:
 
 def _format_quota(size: int) -> str:
     return "none" if size < 0 else str(configured_space_quota(size))
+
+
+def _parse_percent(text: str) -> int:
+    if not re.fullmatch(r"[0-9]{1,3}%|0", text):
+        raise ValueError("expected a percentage of the disk such as 10%, or 0% for none")
+    return int(text.removesuffix("%"))
 
 
 def _parse_hosts(text: str) -> tuple[str, ...]:
@@ -153,9 +160,11 @@ class SettingSpec:
     problem: Callable[[Any], str] = lambda _: ""
     """Returns why `rusd config set` rejects a parsed value, or ""."""
     extension: str = ""
-    """The extension that acts on the setting. Those of `pki` have no flag."""
+    """The extension that the setting needs. Those of `pki` have no flag."""
     part_of: str = ""
     """The flag with which a member also chooses this setting, if only by accepting its default."""
+    default: str = ""
+    """The default of a setting that has no flag."""
 
     @property
     def has_flag(self) -> bool:
@@ -179,7 +188,9 @@ class SettingSpec:
         if self.name == RETENTION:
             retention = Retention(config.auto_compaction_period, config.auto_compaction_revisions)
             return self.format(retention)
-        return self.format(getattr(config, self.name.replace("-", "_"))) if self.has_flag else ""
+        if not self.has_flag:
+            return self.default
+        return self.format(getattr(config, self.name.replace("-", "_")))
 
     def applied_to(self, config: Config, text: str) -> Config:
         """Returns `config` as if its flag had the value `text`."""
@@ -219,6 +230,8 @@ SETTINGS: Final = {spec.name: spec for spec in (
     SettingSpec(AUDIT_LOG, str, extension="audit", safety=bool, problem=_check_audit_path),
     SettingSpec("audit-log-prefixes", LIST.parse, ",".join, extension="audit", part_of=AUDIT_LOG,
                 safety=lambda prefixes: (not prefixes, len(prefixes))),
+    SettingSpec(LOCAL_BACKUP_SHARE, _parse_percent, "{}%".format, extension="pki", default="10%",
+                problem=_between(0, 90)),
     SettingSpec("hosts", _parse_hosts, ",".join, extension="pki"),
     SettingSpec("endpoints", _parse_endpoints, ",".join, extension="pki"),
     SettingSpec("client-ca", extract_ca_certificates, extension="pki"),

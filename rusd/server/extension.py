@@ -11,6 +11,7 @@ from rusd.api.pipeline import Pipeline
 from rusd.api.rpc import Rpc
 from rusd.api.watch import WatchService
 from rusd.auth.store import AuthIdentity, AuthStore
+from rusd.backup.local_backup_job import LocalBackupJob
 from rusd.config import Config
 from rusd.maintenance.cluster_settings import ClusterSettings
 from rusd.maintenance.conditions import Condition
@@ -99,6 +100,7 @@ class ClientApi(Protocol):
     pipeline: Pipeline
     watch: WatchService
     revision_times: RevisionTimeIndex
+    local_backups: LocalBackupJob
 
     @property
     def rpcs(self) -> Mapping[str, Rpc]:

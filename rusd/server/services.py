@@ -76,6 +76,7 @@ class Services:
         )
         self.dispatcher = dispatcher
         self.revision_times = member.jobs.revision_times
+        self.local_backups = member.jobs.local_backups
         self.local_channel = InProcessChannel(dispatcher, {})
         """The channel for calls to these services from within the process. Pass it to the `Server`,
         which registers the methods with it.

@@ -5,6 +5,7 @@
     member/wal/         the WAL, unless --wal-dir is set (`wal`, `wal_dir`)
     member/keyspace*/   RocksDB databases (`engine`)
     member/checkpoint*/ temporary checkpoints
+    member/backups/     local backups (`rusd.backup.local_backups`)
     restore.part/       an incomplete restore (`restore_staging`)
     member.restored/    a complete restore, which the next start renames (`restore_staging`)
     quarantine-<time>/  quarantined data (`quarantine`)
