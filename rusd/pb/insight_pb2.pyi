@@ -245,16 +245,46 @@ class KeysAtResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., kvs: _Optional[_Iterable[_Union[_kv_pb2.KeyValue, _Mapping]]] = ..., more: _Optional[bool] = ..., revision: _Optional[int] = ..., time: _Optional[int] = ..., earlier: _Optional[int] = ..., later: _Optional[int] = ...) -> None: ...
 
 class ArchivedHistoryRequest(_message.Message):
-    __slots__ = ("key", "since", "before", "limit")
+    __slots__ = ("key", "since", "before", "limit", "is_local")
     KEY_FIELD_NUMBER: _ClassVar[int]
     SINCE_FIELD_NUMBER: _ClassVar[int]
     BEFORE_FIELD_NUMBER: _ClassVar[int]
     LIMIT_FIELD_NUMBER: _ClassVar[int]
+    IS_LOCAL_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     since: HistoryPoint
     before: int
     limit: int
-    def __init__(self, key: _Optional[bytes] = ..., since: _Optional[_Union[HistoryPoint, _Mapping]] = ..., before: _Optional[int] = ..., limit: _Optional[int] = ...) -> None: ...
+    is_local: bool
+    def __init__(self, key: _Optional[bytes] = ..., since: _Optional[_Union[HistoryPoint, _Mapping]] = ..., before: _Optional[int] = ..., limit: _Optional[int] = ..., is_local: _Optional[bool] = ...) -> None: ...
+
+class LastDeletionRequest(_message.Message):
+    __slots__ = ("key", "range_end")
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    RANGE_END_FIELD_NUMBER: _ClassVar[int]
+    key: bytes
+    range_end: bytes
+    def __init__(self, key: _Optional[bytes] = ..., range_end: _Optional[bytes] = ...) -> None: ...
+
+class LastDeletionResponse(_message.Message):
+    __slots__ = ("header", "revision_before")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    REVISION_BEFORE_FIELD_NUMBER: _ClassVar[int]
+    header: _rpc_pb2.ResponseHeader
+    revision_before: int
+    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., revision_before: _Optional[int] = ...) -> None: ...
+
+class LocalQuery(_message.Message):
+    __slots__ = ("paths", "keys_at", "history", "last_deletion")
+    PATHS_FIELD_NUMBER: _ClassVar[int]
+    KEYS_AT_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_FIELD_NUMBER: _ClassVar[int]
+    LAST_DELETION_FIELD_NUMBER: _ClassVar[int]
+    paths: _containers.RepeatedScalarFieldContainer[bytes]
+    keys_at: KeysAtRequest
+    history: ArchivedHistoryRequest
+    last_deletion: LastDeletionRequest
+    def __init__(self, paths: _Optional[_Iterable[bytes]] = ..., keys_at: _Optional[_Union[KeysAtRequest, _Mapping]] = ..., history: _Optional[_Union[ArchivedHistoryRequest, _Mapping]] = ..., last_deletion: _Optional[_Union[LastDeletionRequest, _Mapping]] = ...) -> None: ...
 
 class YamlRequest(_message.Message):
     __slots__ = ("values",)

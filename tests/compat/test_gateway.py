@@ -180,6 +180,7 @@ RUSD_ONLY_BODIES = {
     "/v3/quota/list": "{}",
     "/v3/quota/delete": "{}",
     "/v3/standby/abort": "{}",
+    "/v3/insight/lastdeletion": f'{{"key":"{FOO}"}}',
     "/v3/standby/status": "{}",
 }
 """A request body for each path that is specific to rusd."""

@@ -1,5 +1,5 @@
 """Reads keys as of a past revision or time. If that revision is compacted, the keys come from the
-archive (the cluster's continuous backup).
+archive (the cluster's continuous backup), or from the member's local backups.
 """
 
 import time
@@ -24,6 +24,9 @@ REVISION_AT_METHOD: Final = Method(
 KEYS_AT_METHOD: Final = Method(
     f"{_SERVICE}/KeysAt", pb.KeysAtRequest, pb.KeysAtResponse, repeatable=True
 )
+LAST_DELETION_METHOD: Final = Method(
+    f"{_SERVICE}/LastDeletion", pb.LastDeletionRequest, pb.LastDeletionResponse, repeatable=True
+)
 ARCHIVE_QUERY_TIMEOUT_S: Final = 1800.0
 """Timeout for a request that a member serves from the backup archive, used instead of
 --command-timeout.
@@ -41,6 +44,10 @@ _NO_ARCHIVE_ADVICE: Final = (
 )
 
 
+class NoArchiveError(CommandError):
+    """The member has no backup from which it could read compacted history."""
+
+
 def is_history_unavailable(error: CtlRequestError) -> bool:
     """Returns whether `error` means that the requested revision or time is older than the cluster's
     retained key history, so that only the backup archive can serve it.
@@ -53,7 +60,7 @@ def call_archive(
 ) -> Response:
     """Sends a request that a member serves from the backup archive, with a long timeout.
 
-    If the cluster has no archive, raises `CommandError` with advice. Its message starts with
+    If the cluster has no archive, raises `NoArchiveError` with advice. Its message starts with
     `reason`, the error that made the archive necessary.
     """
     try:
@@ -61,7 +68,7 @@ def call_archive(
     except CtlRequestError as error:
         if _NO_ARCHIVE_ERROR in error.text or error.code == "UNIMPLEMENTED":
             reason = reason or f"this member {_NO_ARCHIVE_ERROR}"
-            raise CommandError(f"{reason}\n{_NO_ARCHIVE_ADVICE}") from None
+            raise NoArchiveError(f"{reason}\n{_NO_ARCHIVE_ADVICE}") from None
         raise
 
 

@@ -5,6 +5,7 @@ for storage usage, traffic and key history.
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from functools import partial
+from itertools import islice
 from typing import Final
 
 import click
@@ -17,6 +18,7 @@ from rusd.cli.ctl.endpoint import call_each_endpoint, cluster_flag, target_endpo
 from rusd.cli.ctl.errors import CommandError, CtlRequestError, bad_arguments_error
 from rusd.cli.ctl.flags import SECONDS, SOURCE, TEXT, TIME_SPEC_HELP, UINT, flag, switch
 from rusd.cli.ctl.historical_get import (
+    NoArchiveError,
     call_archive,
     diff_from_archive,
     is_history_unavailable,
@@ -260,8 +262,8 @@ def history(
 ) -> None:
     """Show the revisions of a key, newest first.
 
-    The history ends at the oldest revision that has not been compacted. With --since, it continues
-    in the archive.
+    Compacted revisions come from the member's local backups. With --since, they come from the
+    archive, if the cluster has one.
     """
     if len(args) != 1:
         raise bad_arguments_error("history command needs one argument as key")
@@ -284,6 +286,11 @@ def history(
                 key=key, since=parse_time_spec(since), limit=request.limit
             )
             response = call_archive(session.client, ARCHIVED_HISTORY_METHOD, archived)
+        elif response.compact_revision and not response.more:
+            oldest = response.revisions[-1].event.kv.mod_revision if response.revisions else 0
+            older = _fetch_compacted(session.client, key, None, oldest)
+            response.revisions.extend(islice(older, request.limit - len(response.revisions)))
+            response.more = next(older, None) is not None
         session.printer.print_response(response, str)
         return
     else:
@@ -318,9 +325,7 @@ def history(
 def _fetch_revisions(
     client: CtlClient, key: bytes, since: pb.HistoryPoint | None
 ) -> Iterator[pb.Revision]:
-    """Yields a key's revisions, newest first. If `since` is set, compacted revisions back to that
-    revision or time follow, read from the backup archive.
-    """
+    """Yields a key's revisions, newest first, including those of `_fetch_compacted`."""
     request = pb.HistoryRequest(key=key)
     while True:
         response = client.call(HISTORY_METHOD, request)
@@ -329,15 +334,33 @@ def _fetch_revisions(
             request.before = response.revisions[-1].event.kv.mod_revision
         if not response.more:
             break
-    archived = pb.ArchivedHistoryRequest(key=key, since=since, before=request.before)
-    # If the cluster was never compacted, it has the whole history, and the archive adds nothing.
-    more = since is not None and response.compact_revision > 0
-    while more:
-        response = call_archive(client, ARCHIVED_HISTORY_METHOD, archived)
+    # If the cluster was never compacted, it has the whole history, and backups add nothing.
+    if response.compact_revision > 0:
+        for number, each in enumerate(_fetch_compacted(client, key, since, request.before)):
+            if not (number or request.before) and each.event.type == kv.Event.PUT:
+                click.echo("The key was deleted later, at a revision that no backup has.", err=True)
+            yield each
+
+
+def _fetch_compacted(
+    client: CtlClient, key: bytes, since: pb.HistoryPoint | None, before: int
+) -> Iterator[pb.Revision]:
+    """Yields a key's revisions below `before`, unless that is 0, newest first. They come from the
+    archive back to the point `since`, or without that from the member's local backups.
+    """
+    request = pb.ArchivedHistoryRequest(key=key, since=since, before=before, is_local=since is None)
+    while True:
+        try:
+            response = call_archive(client, ARCHIVED_HISTORY_METHOD, request)
+        except NoArchiveError:
+            # A member of an earlier release, or without the extension, has no backups to read.
+            if since is None:
+                return
+            raise
         yield from response.revisions
-        more = response.more
-        if more:
-            archived.before = response.revisions[-1].event.kv.mod_revision
+        if not response.more:
+            return
+        request.before = response.revisions[-1].event.kv.mod_revision
 
 
 def _with_previous(
@@ -365,6 +388,11 @@ def _format_revision(revision: pb.Revision, before: pb.Revision | None) -> str:
     older = before.event.kv if before is not None and existed else None
     if older is None and pair.version > 1:
         text += "  (older revisions are compacted)\n"
+    elif older is not None and (older.create_revision, older.version + 1) != (
+        pair.create_revision,
+        pair.version,
+    ):
+        text += "  (revisions between this one and the next are compacted)\n"
     return text + "".join(f"{line}\n" for line in diff_lines(older, pair))
 
 

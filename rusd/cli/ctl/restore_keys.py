@@ -11,8 +11,9 @@ from typing import Any, Final
 import click
 
 from rusd.cli.ctl.base import command
-from rusd.cli.ctl.errors import bad_arguments_error
+from rusd.cli.ctl.errors import CommandError, CtlRequestError, bad_arguments_error
 from rusd.cli.ctl.flags import SOURCE, TIME_SPEC_HELP, flag, switch
+from rusd.cli.ctl.historical_get import ARCHIVE_QUERY_TIMEOUT_S, LAST_DELETION_METHOD
 from rusd.cli.ctl.insight import before_and_after, fetch_diff, prefix_argument
 from rusd.cli.ctl.keys.comparison import KeyChange, compare
 from rusd.cli.ctl.keys.key_table import KeyTable
@@ -28,7 +29,7 @@ from rusd.client.methods import TIME_TO_LIVE
 from rusd.pb import insight_pb2 as pb
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.kv_pb2 import KeyValue
-from rusd.pb.ranges import key_range, prefix_range
+from rusd.pb.ranges import KeyRange, key_range, prefix_range
 
 _MAX_CACHED_LEASES: Final = 100_000
 
@@ -58,8 +59,10 @@ def restore(
 
     It lists the keys, and prompts for confirmation. It stops instead of overwriting a key that
     changes in the meantime. Each transaction writes up to --max-txn-ops keys.
+
+    With only --deleted, the point is just before the last deletion of a key that had no lease.
     """
-    if not (at or snapshot):
+    if not (at or snapshot or deleted):
         raise bad_arguments_error(f"restore command needs --snapshot, or --at: {TIME_SPEC_HELP}")
     prefix = prefix_argument(args)
     if exact and not prefix:
@@ -68,6 +71,8 @@ def restore(
     point = parse_time_spec(at) if at else pb.HistoryPoint()
     source = snapshot_source(snapshot, skip_hash_check)
     client = session.client
+    if not (at or snapshot):
+        point.revision = _before_last_deletion(session, keys)
     with ExitStack() as stack:
         if source or exact:
             past = (
@@ -87,6 +92,25 @@ def restore(
     click.echo(
         f"restored {what}" if plan.write_count else f"nothing to restore from revision {revision}"
     )
+
+
+def _before_last_deletion(session: CommandSession, keys: KeyRange) -> int:
+    """Returns the last readable revision before the last deletion in a range."""
+    # Permissions are checked on the request's range, so request a single key as such.
+    end = b"" if keys.end == keys.start + b"\0" else keys.range_end
+    request = pb.LastDeletionRequest(key=keys.start, range_end=end)
+    try:
+        response = session.client.call(LAST_DELETION_METHOD, request, ARCHIVE_QUERY_TIMEOUT_S)
+    except CtlRequestError as error:
+        if error.code != "UNIMPLEMENTED":
+            raise
+        raise CommandError("this member cannot search for a deletion: give --at") from None
+    if not response.revision_before:
+        raise CommandError(
+            "neither the history nor this member's local backups have a deletion of such a key "
+            "without a lease: give --at, or --snapshot"
+        )
+    return response.revision_before
 
 
 def _changes_since(

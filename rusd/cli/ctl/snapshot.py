@@ -33,9 +33,11 @@ from rusd.config.go_literals import format_name
 from rusd.pb.rpc_pb2 import CORRUPT, AlarmRequest, SnapshotRequest, SnapshotResponse
 from rusd.runtime.ownership import IS_ETCD_TOOL
 from rusd.runtime.replicated_rules import FENCE_PREFIX
+from rusd.runtime.time_format import format_utc_time
 
 # The packages that do the work are imported inside the commands: `--help` does not need them.
 if TYPE_CHECKING:
+    from rusd.backup.local_backups import LocalBackup
     from rusd.backup.reader import BackupReader, ProgressCallback, SnapshotStatus
     from rusd.backup.restore import RevisionBump
     from rusd.node.identity import MemberIdentity
@@ -301,6 +303,69 @@ def salvage(
     click.echo("Nothing was lost")
 
 
+_BACKUPS_DIR_FLAG: Final = flag(
+    "data-dir", TEXT, "/var/lib/rusd", "Data directory or quarantine directory; not modified."
+)
+
+
+def _local_backups(data_dir: str) -> "list[LocalBackup]":
+    """Returns the local backups in a data directory. Raises `CommandError` if there is none."""
+    from rusd.backup.local_backups import list_local_backups
+
+    try:
+        backups = list_local_backups(Path(data_dir))
+    except OSError as error:
+        raise CommandError(str(error)) from None
+    if not backups:
+        raise CommandError(f"{data_dir} has no local backup: check --data-dir")
+    return backups
+
+
+@command("list", "", _BACKUPS_DIR_FLAG)
+def list_backups(session: CommandSession, args: tuple[str, ...], data_dir: str) -> None:
+    """List the local backups of a member on this machine, which need not be running."""
+    if args:
+        raise bad_arguments_error("snapshot list takes no argument")
+    rows = [
+        (format_utc_time(each.time), each.first_revision, each.revision)
+        for each in _local_backups(data_dir)
+    ]
+    if session.printer.name == "json":
+        names = "time", "first_revision", "revision"
+        click.echo(json.dumps([dict(zip(names, row, strict=True)) for row in rows]))
+        return
+    table = TextTable(("Time", "First revision", "Revision"), [tuple(map(str, x)) for x in rows])
+    click.echo(table.render_boxed(), nl=False)
+
+
+@command(
+    "export",
+    "<filename>",
+    _BACKUPS_DIR_FLAG,
+    flag("revision", UINT, 0, "The backup's revision in `snapshot list`; the newest by default."),
+)
+def export_backup(
+    session: CommandSession,  # noqa: ARG001
+    args: tuple[str, ...],
+    data_dir: str,
+    revision: int,
+) -> None:
+    """Write a local backup to a snapshot file. The member need not be running."""
+    from rusd.backup.local_backups import export_local_backup
+    from rusd.backup.writer import ExportError
+
+    if len(args) != 1:
+        raise bad_arguments_error("snapshot export requires exactly one argument")
+    backups = [each for each in _local_backups(data_dir) if revision in (0, each.revision)]
+    if not backups:
+        raise CommandError(f"no local backup ends at revision {revision}: see `snapshot list`")
+    try:
+        export_local_backup(backups[-1], Path(args[0]), progress_bar)
+    except (OSError, ExportError) as error:
+        raise CommandError(str(error)) from None
+    click.echo(f"Exported revision {backups[-1].revision} to {args[0]}")
+
+
 def new_member_identity(**flags: str) -> "MemberIdentity":
     """Validates the restore flags (--name, --initial-cluster and so on), and returns the new
     member's identity, including its member and cluster IDs.
@@ -454,5 +519,13 @@ def _format_status(status: "SnapshotStatus", output_format: str) -> str:
 
 
 snapshot = group(
-    "snapshot", "Save, verify and restore snapshots.", save, status, verify, restore, salvage
+    "snapshot",
+    "Save, verify and restore snapshots.",
+    save,
+    status,
+    verify,
+    restore,
+    salvage,
+    list_backups,
+    export_backup,
 )

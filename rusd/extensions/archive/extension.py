@@ -96,7 +96,7 @@ class ArchiveExtension(Extension):
 
     def serve(self, api: ClientApi) -> Sequence[Rpc]:
         queries = QueryClient(self.archiver, self.config.archive_key_file)
-        self._service = ArchiveQueryService(api.pipeline, queries)
+        self._service = ArchiveQueryService(api, queries)
         return self._service.rpcs()
 
     def metrics(self) -> Sequence[MetricFamily]:

@@ -13,6 +13,8 @@ RESPONSE_HEADER: Final = Struct(">BI")
 """The header of a response: its status (0, or 1 for an error message), and its size in bytes."""
 QUERY_KEYS_AT = 0
 QUERY_HISTORY = 1
+QUERY_LOCAL = 2
+"""A `LocalQuery`, which reads local backups and needs no archive."""
 _IDLE_TIMEOUT_S: Final = 300.0
 """How long the query worker process may be idle before it is stopped. While it runs, it caches the
 key history that it loaded for the last query.
@@ -56,8 +58,7 @@ class QueryClient:
     async def query(self, kind: int, request: bytes, revision: int) -> bytes:
         """Runs a query and returns the serialized response. Raises QueryError.
 
-        `kind` is `QUERY_KEYS_AT` or `QUERY_HISTORY`, and `revision` is the member's current
-        revision.
+        `kind` is a `QUERY_` constant, and `revision` is the member's current revision.
         """
         if self._waiting == _MAX_WAITING_QUERIES:
             raise QueryError("too many queries are waiting for the archive: try again later")
@@ -83,7 +84,7 @@ class QueryClient:
 
     async def _exchange(self, kind: int, request: bytes, revision: int) -> bytes:
         settings = self._location.settings
-        if settings.key_id and not self._key_file:
+        if kind != QUERY_LOCAL and settings.key_id and not self._key_file:
             raise QueryError("the archive is encrypted, and this member has no --archive-key-file")
         arguments = settings.url, self._key_file, self._location.timeline
         if arguments != self._arguments:

@@ -19,6 +19,7 @@ from shutil import rmtree
 from tempfile import TemporaryDirectory
 from typing import Final, NamedTuple, NoReturn
 
+from rusd.extensions.archive import local_queries
 from rusd.extensions.archive.catalog import (
     BaseBackup,
     Catalog,
@@ -31,7 +32,12 @@ from rusd.extensions.archive.errors import ArchiveError, GapError, TargetError
 from rusd.extensions.archive.layout import list_since_newest_base
 from rusd.extensions.archive.objectstore.connect import open_store
 from rusd.extensions.archive.objectstore.interface import ObjectStore
-from rusd.extensions.archive.query_client import QUERY_KEYS_AT, REQUEST_HEADER, RESPONSE_HEADER
+from rusd.extensions.archive.query_client import (
+    QUERY_KEYS_AT,
+    QUERY_LOCAL,
+    REQUEST_HEADER,
+    RESPONSE_HEADER,
+)
 from rusd.extensions.archive.restore import (
     NEWEST_TARGET,
     READ_ERRORS,
@@ -432,10 +438,13 @@ def _serve(url: str, key_file: str, timeline: str) -> None:
         kind, revision, size = REQUEST_HEADER.unpack(header)
         request = source.read(size)
         try:
-            server = server or QueryServer(
-                open_store(url, _STORE_RETRY_TIMEOUT_S), Keyring.load(key_file), timeline
-            )
-            response = server.respond(kind, request, revision)
+            if kind == QUERY_LOCAL:
+                response = local_queries.respond(request)
+            else:
+                server = server or QueryServer(
+                    open_store(url, _STORE_RETRY_TIMEOUT_S), Keyring.load(key_file), timeline
+                )
+                response = server.respond(kind, request, revision)
             status = 0
         except READ_ERRORS as error:
             response = str(error).encode()

@@ -74,6 +74,7 @@ WAITING_CALLS: Final[list[tuple[str, dict[str, Any], str]]] = [
     ("Insight/RevisionAt", {}, "time"),
     ("Insight/KeysAt", LIST, "archive"),
     ("Insight/ArchivedHistory", {"key": b"a"}, "archive"),
+    ("Insight/LastDeletion", LIST, "barrier"),
 ]
 """Each method of the pipeline, with a request and the waits in which the test holds it."""
 OTHER_METHODS: Final = {

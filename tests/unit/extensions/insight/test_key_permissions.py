@@ -84,6 +84,7 @@ COVERAGE: Final = {
     "/rusd.Insight/ArchivedHistory": Coverage(
         _history_keys, revealing_request=pb.ArchivedHistoryRequest(key=b"\0")
     ),
+    "/rusd.Insight/LastDeletion": Coverage(),
     "/rusd.Insight/RevisionAt": Coverage(),
     "/rusd.Insight/Yaml": Coverage(),
     "/rusd.Overview/Members": Coverage(),
