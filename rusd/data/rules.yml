@@ -258,6 +258,26 @@ groups:
           summary: '{{ $labels.instance }}: the test restore of the continuous backup failed'
           runbook: docs/operations/runbooks.md#archiveunrestorable
 
+      - alert: LocalBackupOverdue
+        expr: rusd_local_backup_overdue_seconds > 3600
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.instance }} has been unable to take a local backup for {{ $value | humanizeDuration }}'
+          runbook: docs/operations/runbooks.md#localbackupoverdue
+
+      # The archive's alerts cover a cluster that has one.
+      - alert: NoBackupOffMachines
+        expr: |
+          time() - max by (job, namespace, cluster) (rusd_snapshot_saved_timestamp_seconds) > 86400
+          unless on (job, namespace, cluster) max_over_time(rusd_archive_behind_seconds[1h]) > 0
+        for: 2h
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.job }}: no backup has left the machines for a day'
+          runbook: docs/operations/runbooks.md#nobackupoffmachines
+
       - alert: QuotaNearlyExceeded
         expr: etcd_mvcc_db_total_size_in_bytes / etcd_server_quota_backend_bytes > 0.9
         for: 10m

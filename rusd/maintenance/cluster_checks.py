@@ -561,6 +561,9 @@ def _check_backup(view: MembersResponse, now: float) -> Iterator[Finding]:
     if latest:
         message = f"the last backup is {(now - latest) / 3600:.0f} hours old"
     else:
-        message = "no backup of this cluster is known"
-    remedy = "Set --archive-url for continuous backups, or run `rusd snapshot save FILE` hourly"
+        message = "no backup of this cluster is known to have left its machines"
+    remedy = (
+        "Set --archive-url for continuous backups, or run `rusd snapshot save FILE` hourly. Local "
+        "backups do not count, because they are lost with the machines"
+    )
     yield Finding(DoctorCheck.BACKUP, Severity.WARNING, message, remedy)

@@ -451,3 +451,36 @@ tests:
             exp_annotations:
               summary: 'dr is fenced and rejects writes; do not disarm its CORRUPT alarm'
               runbook: docs/operations/runbooks.md#clusterfenced
+
+  - name: a local backup is overdue
+    interval: 1m
+    input_series:
+      - {series: 'rusd_local_backup_overdue_seconds{job="prod",instance="a"}', values: '0+60x130'}
+    alert_rule_test:
+      - {eval_time: 59m, alertname: LocalBackupOverdue}
+      - eval_time: 2h
+        alertname: LocalBackupOverdue
+        exp_alerts:
+          - exp_labels: {severity: warning, job: prod, instance: a}
+            exp_annotations:
+              summary: 'a has been unable to take a local backup for 2h 0m 0s'
+              runbook: docs/operations/runbooks.md#localbackupoverdue
+
+  - name: a snapshot of any member, or an archive, is a backup off the machines
+    interval: 5m
+    input_series:
+      - {series: 'rusd_snapshot_saved_timestamp_seconds{job="bare",instance="a"}', values: '0x400'}
+      - {series: 'rusd_archive_behind_seconds{job="bare",instance="a"}', values: '0x400'}
+      - {series: 'rusd_snapshot_saved_timestamp_seconds{job="saved",instance="b"}', values: '0x400'}
+      - {series: 'rusd_snapshot_saved_timestamp_seconds{job="saved",instance="c"}', values: '0+300x400'}
+      - {series: 'rusd_snapshot_saved_timestamp_seconds{job="archived",instance="d"}', values: '0x400'}
+      - {series: 'rusd_archive_behind_seconds{job="archived",instance="d"}', values: '1x400'}
+    alert_rule_test:
+      - {eval_time: 25h, alertname: NoBackupOffMachines}
+      - eval_time: 27h
+        alertname: NoBackupOffMachines
+        exp_alerts:
+          - exp_labels: {severity: warning, job: bare}
+            exp_annotations:
+              summary: 'bare: no backup has left the machines for a day'
+              runbook: docs/operations/runbooks.md#nobackupoffmachines

@@ -90,6 +90,11 @@ def disk_families(
             "Total bytes written to the WAL.",
             lambda: wal.bytes_written,
         ),
+        gauge(
+            "rusd_snapshot_saved_timestamp_seconds",
+            "Unix time at which a client last saved a snapshot from this member; 0 if unknown.",
+            lambda: backup.last_backup_time,
+        ),
         gauge("rusd_log_segments", "Number of WAL segment files.", lambda: wal.segment_count),
         histogram(
             "etcd_disk_backend_commit_duration_seconds",
