@@ -47,10 +47,7 @@ def stored_versions(backend: Backend, start: bytes, end: bytes | None) -> Iterat
     Raises `BackendError`.
     """
     revision, compacted, _, _ = read_store_metadata(backend.state)
-    live = (
-        StoredVersion(key, row[:REVISION_BYTES], revision + 1, is_deleted=False)
-        for key, row in scan(backend.latest, start, end)
-    )
+    live = _live(backend, start, end, revision)
     replaced = [_replaced(backend, section, start, end) for section in (DELETED, OVERWRITTEN)]
     # A bulk delete writes its blocks before it commits, so they may be beyond the revision.
     blocks = [
@@ -63,6 +60,13 @@ def stored_versions(backend: Backend, start: bytes, end: bytes | None) -> Iterat
             return
         if each.key >= start and each.ended_at > compacted and each.event_row:
             yield each
+
+
+def _live(
+    backend: Backend, start: bytes, end: bytes | None, revision: int
+) -> Iterator[StoredVersion]:
+    for key, row in scan(backend.latest, start, end):
+        yield StoredVersion(key, row[:REVISION_BYTES], revision + 1, is_deleted=False)
 
 
 def _replaced(
