@@ -167,7 +167,11 @@ async def test_share_counts_only_the_files_that_the_database_has_replaced(tmp_pa
     async with member_at(tmp_path, disk=disk) as member:
         await put(member, b"large", os.urandom(1 << 20))
         disk.size = 5 << 20
-        assert await pass_an_hour(member) == await pass_an_hour(member) == [2]
+        assert await pass_an_hour(member) == [2]
+        job = member.jobs.local_backups
+        job._measure_at = -inf
+        await job.poll()
+        assert len(job.backups) == 1
         await delete(member, b"large")
         await compact(member)
         await member.request(rpc.DefragmentRequest())
