@@ -62,27 +62,16 @@ def list_local_backups(data_dir: Path) -> list[LocalBackup]:
     Raises OSError.
     """
     backups = read_descriptions(data_dir)
-    if backups and (database := _read_database(data_dir)):
-        history, _ = database
+    if backups and (history := _read_history(data_dir)) is not None:
         return [each for each in backups if history.epoch_at(each.log_index).hex() == each.epoch]
     return backups
 
 
-def has_compacted_revisions(data_dir: Path) -> bool:
-    """Returns whether a backup may have revisions that the database lacks. Raises OSError."""
-    if not (backups := read_descriptions(data_dir)):
-        return False
-    database = _read_database(data_dir)
-    if database is None or backups != list_local_backups(data_dir):
-        return True
-    return backups[0].first_revision < database[1]
-
-
-def _read_database(data_dir: Path) -> tuple[History, int] | None:
-    """Returns the epochs and the compacted revision of a member; None if they are unreadable."""
+def _read_history(data_dir: Path) -> History | None:
+    """Returns the epochs of a member's database; None if they are unreadable."""
     try:
         with open_state_table(current_database(data_dir / "member")) as state:
-            return History(load_epochs(state)), read_store_metadata(state).compacted_revision
+            return History(load_epochs(state))
     except OSError:
         return None
 

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from rusd.backup.local_backups import backups_directory, has_compacted_revisions
+from rusd.backup.local_backups import backups_directory
 from rusd.cli.ctl.errors import CommandError
 from rusd.cli.setup.machine import Machine
 from rusd.cli.setup.survey import Survey
@@ -90,12 +90,6 @@ def _find_risk(machine: Machine, settings: Mapping[str, str]) -> str:
         if survey is not None and survey.is_running:
             return f"the member runs without a quorum, so {data_dir} may be the data's only copy"
         return f"{data_dir} may have the only copy of the data, because {unproven}"
-    # Safety: each member has backups of its own, so no other is known to have this history.
-    if has_compacted_revisions(data_dir):
-        return (
-            f"{backups_directory(data_dir)} has local backups of compacted history, which no "
-            "member may have (`rusd snapshot export` saves one)"
-        )
     return ""
 
 

@@ -45,7 +45,7 @@ def test_one_command_undoes_a_compacted_deletion(tmp_path: Path) -> None:
         assert not data.exists()
 
 
-def test_reset_keeps_backups_of_compacted_history(tmp_path: Path) -> None:
+def test_reset_after_leave_lists_the_backups(tmp_path: Path) -> None:
     with machines(tmp_path, 2) as (m1, m2):
         m1.init()
         m2.join(m1.invite())
@@ -57,5 +57,7 @@ def test_reset_keeps_backups_of_compacted_history(tmp_path: Path) -> None:
         m1.rusd("ctl", "compaction", "3")
         m2.rusd("ctl", "get", "key")
         m2.local("leave")
-        assert "local backups of compacted history" in m2.local("reset", "--yes", code=1)
+        assert str(data / "member" / "backups") in m2.local("reset", code=1)
         assert list_local_backups(data)
+        m2.local("reset", "--yes")
+        assert not data.exists()

@@ -22,7 +22,6 @@ from rusd.backup.local_backups import (
     create_local_backup,
     delete_local_backup,
     export_local_backup,
-    has_compacted_revisions,
     list_local_backups,
     remove_unfinished,
 )
@@ -284,11 +283,9 @@ async def test_compacted_history_is_read_from_backups_or_rejected(tmp_path: Path
         await put(member, b"leased", lease=1)
         end = await delete(member, b"leased")
         await pass_an_hour(member)
-        assert not has_compacted_revisions(tmp_path)
         gap = await delete(member, b"lost in a gap")
         await compact(member)
         await pass_an_hour(member)
-        assert has_compacted_revisions(tmp_path)
 
         assert await keys_at(member, revision=both) == {b"kept": b"v", b"lost in a gap": b"v"}
         assert f"has the revisions 1 to {end}" in (await keys_at(member, revision=gap)).message
