@@ -392,13 +392,17 @@ class Authenticator:
             except UnicodeDecodeError:
                 raise InvalidAuthTokenError from None
             tokens = self._auth_applier.tokens
-            identity = tokens.resolve(text)
+            issued = tokens.resolve(text)
+            # As in etcd, a JWT from before a change to users or roles gives no access to keys. It
+            # gets revision 0, or `AuthStore.check_revision` would take it for a request in flight.
+            is_outdated = issued.revision < self.store.revision
+            identity = AuthIdentity(issued.user, 0) if is_outdated else issued
             if self._availability.are_passwords_outdated:
-                revision = identity.revision if tokens.signs_tokens else login_revision(text)
+                revision = issued.revision if tokens.signs_tokens else login_revision(text)
                 login = AuthIdentity(identity.user, revision)
                 if not self._availability.accepts_token(login, path):
                     raise InvalidAuthTokenError
-            elif self.store.is_replaced_admin_login(identity):
+            elif self.store.is_replaced_admin_login(issued):
                 # Safety: a JWT cannot be revoked, and administrative calls accept any revision. A
                 # leaked token could otherwise set the changed password again.
                 raise InvalidAuthTokenError

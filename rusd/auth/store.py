@@ -34,11 +34,17 @@ USER_PREFIX: Final = b"auth/user/"
 """
 ROLE_PREFIX: Final = b"auth/role/"
 """The name prefix of the state table rows that each hold a serialized `authpb.Role`."""
+VALID_SINCE_PREFIX: Final = b"auth_valid_since/"
+"""The name prefix of the state table rows that each hold an entry of `AuthStore._valid_since`. They
+are outside "auth/", because backups do not need them.
+"""
 
 _ROOT_PERMISSION: Final = Permission(permType=Permission.READWRITE, range_end=b"\0")
 _ENABLED_VALUE: Final = b"\x01"
 _REVISION_STRUCT: Final = struct.Struct(">Q")
 _FIRST_REVISION: Final = 1
+_ALL_USERS: Final = ""
+"""Stands for all users in `AuthStore._valid_since`. No user can have this name."""
 _PERMISSION_KEY: Final = attrgetter("key")
 
 RowWrites = list[tuple[bytes, bytes | None]]
@@ -76,7 +82,15 @@ class AuthStore:
         self.revision = _FIRST_REVISION
         """The auth revision, which increases with every change to users, roles or permissions.
 
-        A request authenticated at an older revision fails with `AuthOldRevisionError`.
+        `check_revision` decides about a request that was authenticated at an older revision.
+        """
+        self.records_valid_since = False
+        """Whether the cluster's feature level allows the rows of `_valid_since`."""
+        self._valid_since: dict[str, int] = {}
+        """The auth revision at which each user was created or got its password. It is replicated.
+
+        `_ALL_USERS` has the revision at which these records begin. Without that entry, nothing is
+        known about earlier revisions, as after an upgrade or a restore.
         """
         self.has_unnotified_changes = False
         """Whether anything has changed since the last `notify_listeners`."""
@@ -124,6 +138,10 @@ class AuthStore:
         self.revision = (
             _FIRST_REVISION if revision is None else _REVISION_STRUCT.unpack(revision)[0]
         )
+        self._valid_since = {
+            name.removeprefix(VALID_SINCE_PREFIX).decode(): _REVISION_STRUCT.unpack(row)[0]
+            for name, row in scan_prefix(state, VALID_SINCE_PREFIX)
+        }
         users = (User.FromString(row) for _, row in scan_prefix(state, USER_PREFIX))
         roles = (Role.FromString(row) for _, row in scan_prefix(state, ROLE_PREFIX))
         self._set_users_and_roles(users, roles)
@@ -174,7 +192,7 @@ class AuthStore:
             raise errors.UserEmptyError
         name, revision = identity
         if revision < self.revision:
-            raise errors.AuthOldRevisionError
+            self.check_revision(identity)
         permissions = self._permission_cache.get(name)
         if permissions is None:
             user = self._users.get(name)
@@ -182,6 +200,22 @@ class AuthStore:
                 raise errors.PermissionDeniedError
             permissions = self._permission_cache[name] = self._merge_permissions(user)
         return permissions[access]
+
+    def check_revision(self, identity: AuthIdentity) -> None:
+        """Raises `AuthOldRevisionError` unless a request still belongs to the user who sent it.
+
+        etcd rejects every request that is in flight during any change to users or roles. Here such
+        a request is judged by its user's current permissions, unless that user may since have been
+        deleted, created again or given another password.
+        """
+        name, revision = identity
+        if revision >= self.revision:
+            return
+        begin = self._valid_since.get(_ALL_USERS, self.revision)
+        # Safety: a new user of the same name must not inherit the request, and a replaced password
+        # must not write.
+        if name not in self._users or revision < self._valid_since.get(name, begin):
+            raise errors.AuthOldRevisionError
 
     def check_admin(self, identity: AuthIdentity | None) -> None:
         """Raises an `AuthError` unless auth is disabled or the user currently has the root role."""
@@ -246,14 +280,15 @@ class AuthStore:
         self._set_users_and_roles(map(_copy, users), map(_copy, roles))
         after = self._rows()
         names = sorted(before.keys() | after.keys())
-        return [(name, after.get(name)) for name in names if after.get(name) != before.get(name)]
+        changed = [(name, after.get(name)) for name in names if after.get(name) != before.get(name)]
+        return [*changed, *self._forget_valid_since()]
 
     def skip_to_revision(self, revision: int) -> RowWrites:
         """Raises the auth revision after a recovery, which ends all earlier JWTs."""
         self.revision = revision
         self._password_revisions = dict.fromkeys(self._users, revision)
         self._mark_changed(())
-        return [(AUTH_REVISION_ROW, _REVISION_STRUCT.pack(revision))]
+        return [(AUTH_REVISION_ROW, _REVISION_STRUCT.pack(revision)), *self._forget_valid_since()]
 
     def _rows(self) -> dict[bytes, bytes]:
         rows = {AUTH_REVISION_ROW: _REVISION_STRUCT.pack(self.revision)}
@@ -282,7 +317,7 @@ class AuthStore:
         if not self.enabled:
             return []
         self.enabled = False
-        return self._bump_revision([(AUTH_ENABLED_ROW, None)], ())
+        return [*self._bump_revision([(AUTH_ENABLED_ROW, None)], ()), *self._forget_valid_since()]
 
     def add_user(self, name: str, password_hash: bytes, options: UserAddOptions) -> RowWrites:
         """Adds a user with a bcrypt password hash. The name must be new and not empty."""
@@ -300,7 +335,10 @@ class AuthStore:
         self._invalidated_users.append(name)
         del self._users[name]
         del self._password_revisions[name]
-        return self._bump_revision([(USER_PREFIX + name.encode(), None)], [name])
+        rows: RowWrites = [(USER_PREFIX + name.encode(), None)]
+        if self._valid_since.pop(name, None) is not None:
+            rows.append((VALID_SINCE_PREFIX + name.encode(), None))
+        return self._bump_revision(rows, [name])
 
     def change_password(self, name: str, password_hash: bytes) -> RowWrites:
         """Sets a user's password hash. If it differs, the user's tokens are invalidated."""
@@ -421,6 +459,7 @@ class AuthStore:
             before = self._users.get(name)
             if before is None or before.password != user.password:
                 self._password_revisions[name] = self.revision + 1
+                stored += self._record_valid_since(name, self.revision + 1)
             self._reindex_roles(name, () if before is None else before.roles, user.roles)
             self._users[name] = user
             stored.append((USER_PREFIX + user.name, user.SerializeToString(deterministic=True)))
@@ -441,7 +480,21 @@ class AuthStore:
         row = ROLE_PREFIX + role.name, role.SerializeToString(deterministic=True)
         return self._bump_revision([row], self._grantees_by_role.get(name, ()))
 
+    def _record_valid_since(self, name: str, revision: int) -> RowWrites:
+        if not self.records_valid_since:
+            return []
+        self._valid_since[name] = revision
+        return [(VALID_SINCE_PREFIX + name.encode(), _REVISION_STRUCT.pack(revision))]
+
+    def _forget_valid_since(self) -> RowWrites:
+        """Makes `check_revision` reject every request from before the current revision."""
+        names = sorted(self._valid_since)
+        self._valid_since = {}
+        return [(VALID_SINCE_PREFIX + name.encode(), None) for name in names]
+
     def _bump_revision(self, stored: RowWrites, affected_users: Collection[str]) -> RowWrites:
+        if _ALL_USERS not in self._valid_since:
+            stored = [*stored, *self._record_valid_since(_ALL_USERS, self.revision)]
         self.revision += 1
         self._mark_changed(affected_users)
         return [*stored, (AUTH_REVISION_ROW, _REVISION_STRUCT.pack(self.revision))]

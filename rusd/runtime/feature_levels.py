@@ -46,6 +46,8 @@ FEATURE_MIN_LEVELS: Final[Mapping[str, int]] = {
     # Only `--force-new-cluster` writes this field, which it may at any level.
     "field rusdmembership.Resolution.fixed_bump": 3,
     "field etcdserverpb.Member.learnerOrigin": 4,
+    "rule REQUESTS_OUTLIVE_AUTH_CHANGES_LEVEL": 4,
+    "row auth_valid_since/": 4,
     "entry SETTING": 4,
     "row setting/": 4,
     "field rusd.SettingChange.expected": 4,

@@ -61,6 +61,13 @@ MAX_BLOCK_KEY_BYTES = 1 << 20
 MAX_LEASE_TTL_S = 9_000_000_000
 """The longest TTL of a lease. etcd too checks it on apply, after permissions and alarms."""
 
+# Authentication.
+
+REQUESTS_OUTLIVE_AUTH_CHANGES_LEVEL = 4
+"""From this feature level on, a request that is in flight during a change to users or roles is
+judged by the permissions at the time it is applied (`AuthStore.check_revision`).
+"""
+
 # Limits on prefix quotas.
 
 MAX_QUOTAS = 256

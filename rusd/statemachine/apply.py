@@ -51,7 +51,11 @@ from rusd.pb.settings_pb2 import SettingChange
 from rusd.raft.history import Epoch
 from rusd.raft.message import ConfState
 from rusd.runtime.histogram import DISK_LATENCY_BUCKETS_S, Histogram
-from rusd.runtime.replicated_rules import MAX_LEASE_TTL_S, RESERVE_NEEDS_AUTOMATIC_ALARM_LEVEL
+from rusd.runtime.replicated_rules import (
+    MAX_LEASE_TTL_S,
+    REQUESTS_OUTLIVE_AUTH_CHANGES_LEVEL,
+    RESERVE_NEEDS_AUTOMATIC_ALARM_LEVEL,
+)
 from rusd.runtime.steps import Steps, batched
 from rusd.statemachine import apply_auth
 from rusd.statemachine.alarms import (
@@ -806,7 +810,10 @@ class Applier:
         return checked
 
     def _select_handlers(self) -> None:
-        """Replaces `handlers`, after a change to the auth state, the role or the alarms."""
+        """Replaces `handlers`, after a change to auth, the role, the alarms or the level."""
+        self.authorizer.store.records_valid_since = (
+            self.feature_level.number >= REQUESTS_OUTLIVE_AUTH_CHANGES_LEVEL
+        )
         self.role.refresh()
         self.handlers = self._build_handlers()
 

@@ -5,7 +5,7 @@ auth is enabled.
 from collections.abc import Iterable
 from typing import Final, Protocol
 
-from rusd.auth.errors import AuthOldRevisionError, PermissionDeniedError, UserEmptyError
+from rusd.auth.errors import PermissionDeniedError, UserEmptyError
 from rusd.auth.store import AccessType, AuthIdentity, AuthStore
 from rusd.mvcc.execution.fast_path import ParsedTxn
 from rusd.mvcc.execution.txn import (
@@ -87,12 +87,12 @@ class Authorizer:
     def check_txn(self, identity: AuthIdentity | None, request: ParsedTxn) -> None:
         """Requires the permissions for every comparison and operation of a transaction.
 
-        As in etcd, an empty transaction needs no permission, but its token must have the current
-        auth revision.
+        As in etcd, an empty transaction needs no permission, but its token must not be
+        outdated.
         """
         required = request.required_permissions()
-        if not required and identity is not None and identity.revision < self.store.revision:
-            raise AuthOldRevisionError
+        if not required and identity is not None:
+            self.store.check_revision(identity)
         self._check_permissions(identity, required)
 
     def _check_permissions(

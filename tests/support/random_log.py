@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from rusd.api.validate import check_txn
 from rusd.auth.simple_tokens import TokenRecord
+from rusd.auth.store import AuthIdentity
 from rusd.mvcc.execution.txn import TxnPlan
 from rusd.pb import quota_pb2
 from rusd.pb import rpc_pb2 as rpc
@@ -200,7 +201,8 @@ class RandomLog:
     # Users and roles.
 
     def _identity(self) -> bytes:
-        return encode_identity(self._state.authorizer.store.identity(self._pick(("root", "ann"))))
+        user, revision = self._state.authorizer.store.identity(self._pick(("root", "ann")))
+        return encode_identity(AuthIdentity(user, max(0, revision - self._pick((0, 0, 0, 1, 3)))))
 
     _auth_enable = rpc.AuthEnableRequest
     _auth_disable = rpc.AuthDisableRequest

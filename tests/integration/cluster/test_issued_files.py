@@ -4,12 +4,16 @@ import json
 import re
 import ssl
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPSConnection
 from pathlib import Path
+from threading import Event
 from urllib.parse import urlsplit
 
+import grpc
 import pytest
 
+from rusd.pb.rpc_pb2 import PutRequest, RangeRequest
 from tests.support.cluster.setup import TIMEOUT_S, Machine, machines
 from tests.support.members import wait_for
 from tests.support.requirements import require_program
@@ -165,3 +169,30 @@ def test_error_of_a_revoked_certificate_does_not_call_it_missing(
     error = member.rusd(*ctl, "get", "a", code=1)
     assert "revoked" in error
     assert "missing" not in error
+
+
+def test_adding_users_fails_no_request_of_a_client_that_never_retries(
+    member: Machine, tmp_path: Path
+) -> None:
+    ca, cert, key = (each.read_bytes() for each in issue(member, "app", tmp_path, "--prefix=a"))
+    credentials = grpc.ssl_channel_credentials(ca, key, cert)
+    done = Event()
+    with grpc.secure_channel(urlsplit(member.url).netloc, credentials) as channel:
+
+        def repeat(method: str, request: PutRequest | RangeRequest) -> int:
+            call = channel.unary_unary(f"/etcdserverpb.KV/{method}")
+            count = 0
+            while not done.is_set():
+                call(request.SerializeToString(), timeout=TIMEOUT_S)
+                count += 1
+            return count
+
+        with ThreadPoolExecutor(5) as pool, member.client() as admin:
+            loads = [pool.submit(repeat, "Put", PutRequest(key=b"a")) for _ in range(4)]
+            loads.append(pool.submit(repeat, "Range", RangeRequest(key=b"a")))
+            try:
+                for number in range(100):
+                    admin.auth.add_user(f"other{number}", None)
+            finally:
+                done.set()
+            assert all(each.result() for each in loads)

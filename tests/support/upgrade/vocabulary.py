@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from dataclasses import asdict
 from typing import Any, Final
 
-from rusd.auth.store import AUTH_ENABLED_ROW, ROLE_PREFIX, USER_PREFIX
+from rusd.auth.store import AUTH_ENABLED_ROW, ROLE_PREFIX, USER_PREFIX, VALID_SINCE_PREFIX
 from rusd.auth.store import AUTH_REVISION_ROW as AUTH_REVISION_ROW
 from rusd.mvcc.store.backend import EVENTS_TABLE, HISTORY_TABLE, LATEST_TABLE
 from rusd.mvcc.store.journal import JOURNAL_PREFIX
@@ -120,6 +120,7 @@ STATE_ROWS: Final = (
     *(ROW_PREFIX, AUTH_ENABLED_ROW, AUTH_REVISION_ROW, USER_PREFIX, ROLE_PREFIX, b"writer/"),
     *(QUOTA_ROW_PREFIX, UNCOUNTED_ROW_PREFIX, RESERVE_ROW_PREFIX, PENDING_BUMP_ROW),
     SETTING_ROW_PREFIX,
+    VALID_SINCE_PREFIX,
 )
 """The names or name prefixes of the state table's rows."""
 

@@ -199,6 +199,16 @@ async def test_range_is_authorized_when_it_is_served(tmp_path: Path) -> None:
         assert await harness.call(harness.kv.range, "both", request) == errors.PERMISSION_DENIED
 
 
+async def test_outdated_jwt_does_not_count_as_a_request_in_flight(tmp_path: Path) -> None:
+    async with enforcing_member(tmp_path) as harness:
+        tokens = FixedIdentityTokens(harness.users.store.identity("both"))
+        harness.member.applier.auth_applier.activate_tokens(tokens)
+        await harness.users.add("other")
+        caller = UserConnection(None, None, b"token")
+        harness.kv.range([caller.call(RangeRequest(key=b"a").SerializeToString())])
+        assert await caller.wait_response() == errors.AUTH_OLD_REVISION
+
+
 async def test_unauthenticated_watch_gets_no_progress_response(tmp_path: Path) -> None:
     async with enforcing_member(tmp_path) as harness:
         client = UserStream("root", b"no token")

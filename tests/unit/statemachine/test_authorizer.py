@@ -188,7 +188,7 @@ async def test_permissions_are_checked_at_apply_time(tmp_path: Path) -> None:
         old = users.identity("both")
         assert error_status(await users.request_as(old, RequestKind.PUT, PUT_A)) is None
         await users.revoke("both", b"a")
-        assert await users.request_as(old, RequestKind.PUT, PUT_A) == errors.AUTH_OLD_REVISION
+        assert await users.request_as(old, RequestKind.PUT, PUT_A) == errors.PERMISSION_DENIED
         assert await users.request("both", RequestKind.PUT, PUT_A) == errors.PERMISSION_DENIED
         await users.grant("both", Permission.WRITE, b"a")
         assert error_status(await users.request("both", RequestKind.PUT, PUT_A)) is None
