@@ -148,6 +148,69 @@ rotate_ca() {
     fi
 }
 
+# Prints the HTTP status of each request until the load is stopped. Unlike kubectl, curl repeats no request.
+send_requests() {  # PATH CURL_FLAG...
+    local pki=/etc/kubernetes/pki
+    until [ -e "$LAB/load.stop" ]; do
+        curl --silent --max-time 60 --cacert $pki/ca.crt --cert "$LAB/admin.pem" --rate 10/s --output /dev/null \
+            --write-out '%{http_code}\n' "${@:2}" "https://10.0.0.10:6443/api/v1/namespaces/load/$1?request=[1-20]" || true
+    done
+}
+
+has_responses() { [ "$(wc -l < "$LAB/load")" -ge "$1" ]; }  # COUNT
+
+await_more_responses() { within 120 has_responses $(($(wc -l < "$LAB/load") + $1)); }  # COUNT
+
+# The API server counts the failed requests to its store, also those of its controllers and those that it repeats.
+store_errors() { kubectl get --raw /metrics | awk '/^etcd_request_errors_total/ {sum += $NF} END {print sum + 0}'; }
+
+add_users() {  # NAME
+    local number
+    for number in 1 2 3; do
+        on_host 1 rusd cert issue "$1$number" --prefix "/$1$number/" --out users > /dev/null
+    done
+}
+
+rotate_ca_under_load() {
+    local process errors number pids=()
+    step "adding users and rotating the CA under load"
+    kubectl create namespace load
+    within 120 kubectl --namespace load get serviceaccount default
+    awk '/client-(certificate|key)-data/ {print $2}' "$KUBECONFIG" | while read -r data; do base64 -d <<< "$data"; done > "$LAB/admin.pem"
+    process=$(api_server_process)
+    errors=$(store_errors)
+    : > "$LAB/load"
+    for number in 1 2 3; do
+        send_requests configmaps --json '{"metadata": {"generateName": "load-"}}' >> "$LAB/load" &
+        pids+=($!)
+    done
+    send_requests serviceaccounts/default >> "$LAB/load" &
+    pids+=($!)
+    await_more_responses 100
+
+    add_users before
+    if on_host 1 rusd cert rotate-ca; then
+        echo "the CA was removed while the API server needed it"
+        return 1
+    fi
+    add_users during
+    for number in 1 2 3; do on_host 1 rusd cert revoke "before$number" > /dev/null; done
+    # A rotation waits for the connections of the previous certificate. Restarting the members in turn replaces them.
+    renew_certificates
+    step "removing the old CA under load"
+    on_host 1 rusd cert rotate-ca --wait 120s
+    add_users after
+    await_more_responses 400
+
+    touch "$LAB/load.stop"
+    wait "${pids[@]}"
+    step "responses by HTTP status: $(sort "$LAB/load" | uniq -c | xargs)"
+    step "failed requests to the store: $errors before, $(store_errors) now"
+    [ "$(grep -cv '^20[01]$' "$LAB/load")" = 0 ]
+    [ "$(store_errors)" = "$errors" ]
+    [ "$(api_server_process)" = "$process" ]
+}
+
 replace_members() {
     local process
     step "m4 replaces m3"
