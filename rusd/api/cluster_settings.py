@@ -45,7 +45,7 @@ class ConfigService:
         return [
             self._change_rpc("Set", pb.ConfigSetRequest, self._set),
             self._change_rpc("Unset", pb.ConfigUnsetRequest, self._unset),
-            Rpc("/rusd.Config/Show", show, Access.ROOT, Audit.DENIALS),
+            Rpc("/rusd.Config/Show", show, Access.ROOT, Audit.DENIALS, "config/show"),
         ]
 
     def _change_rpc(
@@ -76,7 +76,8 @@ class ConfigService:
             cancel_with_call(self._tasks.start(respond(client, tag, request)), client, tag)
 
         handler = each_request(request_type.FromString, handle)
-        return Rpc(f"/rusd.Config/{method}", handler, Access.ROOT, Audit.ALL)
+        route = f"config/{method.lower()}"
+        return Rpc(f"/rusd.Config/{method}", handler, Access.ROOT, Audit.ALL, route)
 
     async def _set(self, request: pb.ConfigSetRequest) -> None:
         await self._settings.set(request.name, request.value)

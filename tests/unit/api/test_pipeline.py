@@ -60,6 +60,7 @@ WAITING_CALLS: Final[list[tuple[str, dict[str, Any], str]]] = [
     ("Maintenance/Hash", {}, "time"),
     ("Maintenance/HashKV", {}, "time"),
     ("Quota/List", {}, "barrier time"),
+    ("Config/Show", {}, "barrier time"),
     ("Auth/AuthStatus", {}, "barrier time"),
     ("Auth/UserGet", {"name": "reader"}, "barrier time"),
     ("Auth/UserList", {}, "barrier time"),
@@ -86,7 +87,7 @@ OTHER_METHODS: Final = {
     "an operator's command is authorized when it starts": """
         Cluster/MemberAdd Cluster/MemberRemove Cluster/MemberUpdate Cluster/MemberPromote
         Maintenance/Defragment Maintenance/MoveLeader Maintenance/Downgrade Maintenance/Snapshot
-        Overview/Finalize Overview/AddReadReplica
+        Overview/Finalize Overview/AddReadReplica Config/Set Config/Unset
         Standby/Promote Standby/Abort Standby/Follow""",
     "these streams never finish, and follow each auth change": "Watch/Watch Lease/LeaseKeepAlive",
     "they call KV, Lease and Watch as their user": """
