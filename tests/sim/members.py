@@ -18,6 +18,7 @@ import bcrypt
 
 from rusd.api.errors import status_of
 from rusd.client.errors import StatusError
+from rusd.config import Config
 from rusd.extensions.archive.limits import ARCHIVE_LIMITS, ArchiveLimits
 from rusd.extensions.audit.writer import AuditWriter
 from rusd.extensions.standby.context import SEED_LIMITS, SeedLimits
@@ -341,6 +342,10 @@ class SimulatedMember:
         log_loop_exceptions(loop, self.log.for_machine(self.machine))
         self._task = loop.create_task(self._run(self.machine, restart))
 
+    def _load_config(self) -> Config:
+        flags = with_peer_tls(self.flags) if self.uses_peer_tls else self.flags
+        return load_config([f"--data-dir={self.directory}", "--bcrypt-cost=4", *flags])
+
     async def _run(self, machine: Machine, restart: RestartRequest | None) -> None:
         """Opens and starts the member, as `rusd.server.run` does."""
         log = self.log.for_machine(machine)
@@ -349,8 +354,7 @@ class SimulatedMember:
             self.startup_wait = wait
 
         try:
-            flags = with_peer_tls(self.flags) if self.uses_peer_tls else self.flags
-            config = load_config([f"--data-dir={self.directory}", "--bcrypt-cost=4", *flags])
+            config = self._load_config()
             reopen = partial(self.network.world.call_later, 0.0, self._reopen, machine)
             shutdown_callbacks = ShutdownCallbacks(
                 partial(self._on_failure, machine), partial(self._on_removed, machine), reopen
@@ -376,6 +380,7 @@ class SimulatedMember:
                         self.settings.archive,
                     ],
                     standby=[self.settings.seeding],
+                    pki=[environment],
                 ),
             )
             self.startup_wait = None
@@ -442,13 +447,17 @@ class SimulatedMember:
         before = self.directory
         self.incarnation += 1
         if before.exists():  # it may have exited before creating its directory
-            copy_consistently(before, self.directory)
+            self._inherit_files(before)
         self._dead_incarnations.append((member, getattr(self, "_task", None), machine))
         self.member = None
         in_flight = self.in_flight
         self.in_flight = {}
         for on_response in in_flight.values():
             self.network.world.call_later(self.network.draw_latency(), on_response, UNAVAILABLE)
+
+    def _inherit_files(self, previous: Path) -> None:
+        """Copies the files of a killed process, whose database stays open until `close`."""
+        copy_consistently(previous, self.directory)
 
     def close(self) -> None:
         """Closes the databases of all incarnations."""

@@ -168,6 +168,12 @@ SOAK: Final = {
         build=Build.OWN,
         checks="simulated standbys, with faults during promotion",
     ),
+    "sim/year": Job(
+        "python -m tests.year --compiled --minutes $MINUTES",
+        ("cc",),
+        build=Build.OWN,
+        checks="an operator's commands on a simulated cluster from `rusd init`, under faults",
+    ),
     "core": Job(
         "tests/support/test-core",
         build=Build.INTERPRETED,

@@ -1,0 +1,356 @@
+"""Plays a year from a seed, heals the cluster after each season, and compares it with the model."""
+
+import json
+import re
+import shlex
+from collections import Counter
+from random import Random
+from urllib.parse import urlsplit
+
+from rusd.client import methods
+from rusd.config.machine import read_machine
+from rusd.pb import rpc_pb2 as rpc
+from tests.sim.violation import ViolationError, require
+from tests.year.actions import ACTIONS, SETTINGS
+from tests.year.driver import Driver, Site
+from tests.year.model import Model
+
+_ALL_KEYS = {"key": b"year/", "range_end": b"year0"}
+_CRASH_RATE = 0.25
+_UNUSUAL_RATE = 0.15
+_SAME_MACHINE_RATE = 0.4
+"""Most bugs need several things to happen to one machine."""
+_HEALING_ROUNDS = 10
+_ROUND_S = 12
+"""How long the operator lets the cluster heal by itself before looking for advice."""
+_ACCEPTED_CHECKS = ("backup", "voters")
+"""The operator takes no backups, and may choose an even number of voters."""
+
+
+class Year:
+    """One run. The functions in `actions.py` use its public attributes and methods."""
+
+    def __init__(self, driver: Driver, seed, counts=None, machines=5, actions=ACTIONS):
+        self.driver = driver
+        self.rng = Random(seed)
+        self.counts = Counter() if counts is None else counts
+        self._actions = actions
+        homes = (driver.directory / f"m{number + 1}" for number in range(machines))
+        self.sites = [Site(home, driver.new_ports()) for home in homes]
+        self.site_by_port = {each.place[2]: each for each in self.sites}
+        """The machines by the peer ports that they have ever had."""
+        self.destinations = {}
+        """For each machine, the place in its last `move`."""
+        self.has_wrong_clock = False
+        self.has_partition = False
+        self.is_healing = False
+        self._is_calm = True
+        """Whether nothing has happened since the cluster was last found healthy."""
+        self._errors = []
+        """The machines and the messages of the remedies that have failed."""
+        self._serial = 0
+        self._last_site = None
+        self._new_cluster(self.sites[0])
+
+    def _new_cluster(self, founder):
+        chosen = [name for name in SETTINGS if self.rng.random() < 0.5]
+        self.model = Model(founder.name, {x: self.rng.choice(SETTINGS[x][0]) for x in chosen})
+        self.images = {}
+        self.members = []
+        """The machines that the cluster listed when it last had a quorum."""
+        self.voters = []
+        self._listed = []
+
+    def play(self, seasons, steps):
+        """Plays the year. Raises ViolationError."""
+        for _ in range(seasons):
+            if not self.model.cluster_id:
+                self._found_cluster()
+            for _ in range(self.rng.randint(1, 2 * steps - 1)):
+                self._play_random_action()
+            self._heal()
+            self._check()
+
+    def _found_cluster(self):
+        """Creates a cluster, and mostly grows it at once, because most faults need three voters."""
+        founder = next(each for each in self.sites if each.name == self.model.founder)
+        self._play("init", founder)
+        if self.rng.random() < 0.7:
+            self._heal()
+            for site in [each for each in self.sites if each is not founder][:2]:
+                self._play("join", site)
+            self._heal()
+            if self.rng.random() < 0.5 and ACTIONS["disk images"].is_allowed(self, founder):
+                self._play("disk images", founder)
+
+    def _play_random_action(self):
+        weights = [each.weight for each in self._actions.values()]
+        while True:
+            (name,) = self.rng.choices(list(self._actions), weights)
+            action = self._actions[name]
+            is_unusual = self.rng.random() < _UNUSUAL_RATE
+            sites = [each for each in self.sites if is_unusual or action.is_usual(self, each)]
+            if self._last_site in sites and self.rng.random() < _SAME_MACHINE_RATE:
+                sites = [self._last_site]
+            if sites and action.is_allowed(self, site := self.rng.choice(sites)):
+                self._last_site = site
+                return self._play(name, site)
+
+    def _play(self, name, site, *words):
+        self.driver.trace(
+            "==", "remedy:" if self.is_healing else "action:", name, *words, "on", site
+        )
+        self.counts[f"{'remedies' if self.is_healing else 'actions'} | {name}"] += 1
+        self._actions[name].play(self, site, *words)
+        self._is_calm = False
+        self.driver.sleep(self.rng.choice((0.0, 0.01, 0.3, 2.0)))
+        self.write(self.console())
+        for each in self.sites:
+            self.read(each)
+
+    # What actions use.
+
+    def rusd(self, site, *words, must_work=False):
+        """Runs a command, which may crash, and is then repeated or abandoned. With `must_work`, it
+        must not fail on a healthy cluster.
+        """
+        site.home.mkdir(exist_ok=True)
+        shown = " ".join("TOKEN" if each.startswith("rusd1_") else each for each in words)
+        while True:
+            crashes = not self.is_healing and self.rng.random() < _CRASH_RATE
+            step = self.rng.randrange(self.rng.choice((4, 12, 30))) if crashes else None
+            self.driver.trace(f"{site}$ rusd {shown}")
+            outcome = self.driver.run_command(site, list(words), step)
+            ending = f"crashes at step {step}" if outcome.code is None else f"exits {outcome.code}"
+            self.driver.trace(f"{site}$ {ending}", outcome.stderr if outcome.code else "")
+            self.counts[f"{words[0]} | {'crashed' if outcome.code is None else outcome.ok}"] += 1
+            if outcome.code is not None or self.rng.random() < 0.4:
+                break
+        if outcome.code:
+            require(not (must_work and self._is_calm), "on a healthy cluster:", outcome.stderr)
+            self._errors.append((site, outcome.stderr))
+        return outcome
+
+    def console(self):
+        """Returns a machine on which the operator would run a command for the whole cluster."""
+        running = [each for each in self.voters or self.sites if self.driver.is_running(each)]
+        sound = [each for each in running if each.name not in self.model.damaged]
+        return self.rng.choice(sound or running or self.sites)
+
+    def is_voter(self, site):
+        return site in self.voters
+
+    def new_directory(self):
+        self._serial += 1
+        return self.driver.directory / f"files{self._serial}"
+
+    def boot(self, site):
+        """Starts a machine's member, as its service manager would."""
+        if site.config_file.exists() and not self.driver.is_running(site):
+            self.driver.trace("boot", site)
+            self.driver.start(site)
+
+    def call(self, site, method, request):
+        """Calls a member that must respond."""
+        response = self.driver.call(site, method, request)
+        require(response is not None, site, "fails", method.path)
+        return response
+
+    def write(self, site):
+        """Puts a new key. Returns its revision, or 0 if the write was not acknowledged."""
+        self._serial += 1
+        key = b"year/%d" % self._serial
+        if (response := self.driver.call(site, methods.PUT, rpc.PutRequest(key=key))) is None:
+            return 0
+        self.model.check_cluster_id(site.name, response.header.cluster_id)
+        self.model.record_write(key, response.header.revision)
+        self.counts["writes"] += 1
+        return response.header.revision
+
+    def read(self, site):
+        """Checks the keys that a machine serves by itself. Returns the header, or None."""
+        request = rpc.RangeRequest(**_ALL_KEYS, serializable=True)
+        if (response := self.driver.call(site, methods.RANGE, request)) is None:
+            return None
+        self.model.check_cluster_id(site.name, response.header.cluster_id)
+        found = {each.key: each.mod_revision for each in response.kvs}
+        self.model.check_copy(site.name, response.header.revision, found)
+        return response.header
+
+    def can_spare(self, site, *, or_is_last=False):
+        """Returns whether a machine may lose its files now, without a permanent quorum loss."""
+        if self.model.damaged or not self._is_healthy():
+            return False
+        if self.members == [site]:
+            # A machine that has not learnt of its removal would be left without its cluster.
+            return or_is_last and all(x is site or not x.directory.exists() for x in self.sites)
+        return len(self.voters) >= 3 or site not in self.voters
+
+    def start_over(self, site, remedies):
+        """Follows the remedies for the loss of the only copy, which must make `site` new."""
+        self.is_healing = True
+        for name, *words in (each for each in remedies if each[0] == "reset"):
+            self._actions[name].play(self, site, *words)
+        self.is_healing = False
+        require(not site.config_file.exists(), site, "cannot start over with", remedies)
+        self._new_cluster(site)
+
+    def advice(self, text):
+        """Returns the known commands in a message, each as its key in `ACTIONS` and arguments."""
+        found = [("discarding a quarantine",)] if re.search(r"/quarantine-\w+", text) else []
+        for command in re.findall(r"`rusd ([^`]+)`", text):
+            if name := next((x for x in self._actions if f"{command} ".startswith(f"{x} ")), ""):
+                words = shlex.split(re.sub(r" --(dir|context)[= ]\S+", "", command[len(name) :]))
+                found.append((name, *words))
+        return found
+
+    # Healing.
+
+    def _is_healthy(self):
+        """Returns whether all listed members have a new write, and all due promotions are done."""
+        request = rpc.MemberListRequest(linearizable=True)
+        for site in sorted(self.sites, key=lambda each: each not in self.voters):
+            if listed := self.driver.call(site, methods.MEMBER_LIST, request):
+                break
+        else:
+            return False
+        self._listed = sorted(listed.members, key=lambda each: self._site_of(each).name)
+        self.members = [self._site_of(each) for each in self._listed]
+        self.voters = [self._site_of(each) for each in self._listed if not each.isLearner]
+        count = len(self.members)
+        if len(self.voters) < count - 1 + count % 2 or not (revision := self.write(site)):
+            return False
+        self.driver.sleep(0.05)
+        return all(
+            (header := self.read(site))
+            and header.revision >= revision
+            and (header.member_id, [site.peer_url], [site.url]) == (x.ID, x.peerURLs, x.clientURLs)
+            for site, x in zip(self.members, self._listed, strict=True)
+        )
+
+    def _site_of(self, member):
+        return self.site_by_port[urlsplit(member.peerURLs[0]).port]
+
+    def _heal(self):
+        """Ends the faults, boots every machine, and follows rusd's advice until all is well."""
+        self.driver.trace("== healing")
+        self.is_healing = True
+        self._errors.clear()
+        if self.driver.is_simulated:
+            self.driver.end_faults()
+        self.has_wrong_clock = False
+        self.has_partition = False
+        founder = next(each for each in self.sites if each.name == self.model.founder)
+        if not self.model.cluster_id:
+            self._play("init", founder)
+        for number in range(_HEALING_ROUNDS):
+            for site in self.sites:
+                self.boot(site)
+            is_healthy = self._wait_until(self._is_healthy)
+            problems = self._problems(is_healthy=is_healthy)
+            if is_healthy and not problems:
+                break
+            self._follow_advice(problems)
+            # A member checks its certificates only once a minute.
+            self.driver.sleep(2.0 * (1 + number))
+        else:
+            raise ViolationError(f"the cluster does not heal: {problems or self._listed}")
+        self.model.damaged.clear()
+        self.is_healing = False
+        self._is_calm = True
+
+    def _wait_until(self, condition):
+        pause_s = 0.25
+        waited_s = 0.0
+        while not (is_true := condition()) and waited_s < _ROUND_S:
+            self.driver.sleep(pause_s)
+            waited_s += pause_s
+            pause_s = min(2 * pause_s, 2.0)
+        return is_true
+
+    def _problems(self, *, is_healthy):
+        """Returns what failed remedies, members that do not serve, and `rusd doctor` say, each with
+        the machine that it is about.
+        """
+        problems = [] if is_healthy else [
+            (each, self.driver.complaint(each))
+            for each in self.members or self.sites
+            if each.config_file.exists() and self.read(each) is None
+        ]  # fmt: skip
+        console = self.console()
+        errors = self._errors
+        self._errors = []
+        outcome = self.rusd(console, "doctor", "-w", "json")
+        self._errors = []
+        findings = json.loads(outcome.stdout)["findings"] if outcome.stdout else []
+        if not outcome.stdout:
+            problems.append((console, outcome.stderr))
+        by_name = {y: self._site_of(x) for x in self._listed for y in (x.name, f"{x.ID:x}") if y}
+        problems += [
+            (by_name.get(each["member"], console), f"{each['message']}. {each['remedy']}")
+            for each in findings
+            if each["check"] not in _ACCEPTED_CHECKS
+        ]
+        for site, text in problems:
+            self.driver.trace("problem of", site, text)
+        return errors + problems if problems else []
+
+    def _follow_advice(self, problems):
+        """Runs the remedies for the whole cluster, up to the first one for a single machine."""
+        done = set()
+        for site, text in problems:
+            # The others have the data, so this advice does not apply.
+            for remedy in self.advice(text.partition("If all data is lost")[0]):
+                name, *words = remedy
+                if name == "ctl member remove":
+                    # Removing a member would cure anything, so it counts only for a lost machine.
+                    words = [f"{each.ID:x}" for each in self._listed if self._site_of(each) is site]
+                    if site.config_file.exists() or not words:
+                        continue
+                if name.startswith(("cert", "config")):
+                    if remedy not in done:
+                        done.add(remedy)
+                        self._play(name, self.console(), *words)
+                # `join` gets its own token, and `init` is only for starting over.
+                elif name not in ("init", "invite"):
+                    self._play(name, site, *words)
+                    return
+
+    # The comparison with the model.
+
+    def _check(self):
+        model = self.model
+        for site in self.sites:
+            is_member = site in self.members
+            model.is_member[site.name].settle(is_member, f"{site} is a member")
+            model.change_membership(site.name, is_member=is_member, is_certain=True)
+            if not is_member:
+                self._check_retirement(site)
+        for site in self.voters:
+            for name, (values, observe) in SETTINGS.items():
+                value = observe(self, site)
+                model.settings[name].settle(value if value in values else None, f"{site}'s {name}")
+        request = rpc.RangeRequest(**_ALL_KEYS, serializable=True, count_only=True)
+        for site in self.members:
+            for each in model.credentials:
+                works = self.driver.call(site, methods.RANGE, request, each.files) is not None
+                each.works.settle(works, f"{each.directory.name} of {each.user} works at {site}")
+        model.is_rotating = False
+        self.counts["seasons"] += 1
+
+    def _check_retirement(self, site):
+        """Requires that a former member that can reach a member stops, or asks for its reset."""
+        if self._wait_until(lambda: not self.driver.is_running(site)):
+            return
+        complaint = self.driver.complaint(site)
+        known = {url for each in read_machine(site.pki).others for url in each.peerURLs}
+        ca = (site.pki / "peer-ca.crt").read_bytes()
+        can_reach = any(
+            each.peer_url in known and (each.pki / "peer-ca.crt").read_bytes() == ca
+            for each in self.members
+        )
+        asks = ("reset",) in self.advice(complaint)
+        require(asks or not can_reach, site, "is no member, but runs:", complaint)
+        self.is_healing = True
+        self._play("reset", site, "--erase-data")
+        self.is_healing = False
