@@ -18,6 +18,7 @@ from rusd.config import ConfigError
 from rusd.config.url import Url
 from rusd.maintenance.diagnostics import display_name
 from rusd.pb.rpc_pb2 import Member
+from rusd.runtime.shell import format_command
 
 
 def move_machine(machine: Machine, request: Request) -> None:
@@ -44,6 +45,13 @@ def move_machine(machine: Machine, request: Request) -> None:
             machine.host.echo(f"This machine is already at {new.address}.")
             return
         record = machine.record()
+        if settings == stored and record.is_moving and survey.is_running and own is None:
+            flags = {"peer-urls": ",".join(survey.own_urls)}
+            update = format_command("rusd ctl member update", f"{survey.member_id:x}", flags=flags)
+            raise CommandError(
+                "the member runs at this address, but reaches no quorum that could register it. "
+                f"Start the other members. If they have moved too, run `{update}` on one of them"
+            )
         if not record.is_moving and _has_address(machine, before.initial_advertise_peer_urls):
             _check_others_stay(survey, record.others)
         machine.supervisor.stop(stored)
