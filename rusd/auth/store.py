@@ -102,6 +102,10 @@ class AuthStore:
         They run before the `on_change` listeners, so that such a user's client is told to log in
         again rather than that it lacks a permission.
         """
+        self.on_user_deleted: list[Callable[[str], None]] = []
+        """Listeners that `delete_user` calls at once, because the name may soon be another user's.
+        They must not raise.
+        """
         self.on_permissions_changed: list[Callable[[Container[str]], None]] = []
         """Listeners called, after those of `on_change`, with the names of the users whose
         permissions may have changed. They are not called for a change that affects no user.
@@ -335,6 +339,8 @@ class AuthStore:
         self._invalidated_users.append(name)
         del self._users[name]
         del self._password_revisions[name]
+        for listener in self.on_user_deleted:
+            listener(name)
         rows: RowWrites = [(USER_PREFIX + name.encode(), None)]
         if self._valid_since.pop(name, None) is not None:
             rows.append((VALID_SINCE_PREFIX + name.encode(), None))

@@ -115,7 +115,7 @@ class CertificateChecks(Job):
             gauge(
                 "rusd_certificate_expiry_timestamp_seconds",
                 "Unix time at which each of this member's certificates expires, by file.",
-                lambda: {} if expiry is None else expiry.expiry_times(),
+                lambda: {} if expiry is None else expiry.all_expiry_times(),
                 ("file",),
             ),
             gauge(

@@ -216,6 +216,7 @@ class ClusterProber(MemberJob):
         keyspace = self._keyspace
         last_term, last_index = self._replica.raw.log_end()
         divergence = self._replica.divergence
+        removed = membership.removed.difference(membership.awaiting_replacement)
         return pb.ProcessState(
             phase=pb.RUNNING,
             position=encode_position(self._replica.raw.commit_position()),
@@ -236,6 +237,7 @@ class ClusterProber(MemberJob):
             last_term=last_term,
             last_index=last_index,
             awaits_operator=self.awaits_operator,
+            removed=sorted(removed) if self._config.pki_dir else (),
         )
 
     async def _serve_probe(self, _member: int, body: bytes) -> bytes:

@@ -52,7 +52,7 @@ class ProbeRequest(_message.Message):
     def __init__(self, position: _Optional[_Union[_peer_pb2.Position, _Mapping]] = ..., peer_urls: _Optional[_Iterable[str]] = ..., verify: _Optional[bool] = ...) -> None: ...
 
 class ProcessState(_message.Message):
-    __slots__ = ("phase", "relation", "position", "cluster_id", "member_id", "name", "members", "has_leader", "is_stopped", "is_corrupt", "is_verified", "revision", "keys", "last_write_time", "superseded", "last_term", "last_index", "awaits_operator", "has_lost_entries", "member_keys")
+    __slots__ = ("phase", "relation", "position", "cluster_id", "member_id", "name", "members", "has_leader", "is_stopped", "is_corrupt", "is_verified", "revision", "keys", "last_write_time", "superseded", "last_term", "last_index", "awaits_operator", "has_lost_entries", "removed", "member_keys")
     PHASE_FIELD_NUMBER: _ClassVar[int]
     RELATION_FIELD_NUMBER: _ClassVar[int]
     POSITION_FIELD_NUMBER: _ClassVar[int]
@@ -72,6 +72,7 @@ class ProcessState(_message.Message):
     LAST_INDEX_FIELD_NUMBER: _ClassVar[int]
     AWAITS_OPERATOR_FIELD_NUMBER: _ClassVar[int]
     HAS_LOST_ENTRIES_FIELD_NUMBER: _ClassVar[int]
+    REMOVED_FIELD_NUMBER: _ClassVar[int]
     MEMBER_KEYS_FIELD_NUMBER: _ClassVar[int]
     phase: Phase
     relation: int
@@ -92,8 +93,9 @@ class ProcessState(_message.Message):
     last_index: int
     awaits_operator: bool
     has_lost_entries: bool
+    removed: _containers.RepeatedScalarFieldContainer[int]
     member_keys: _containers.RepeatedCompositeFieldContainer[_peer_pb2.MemberKey]
-    def __init__(self, phase: _Optional[_Union[Phase, str]] = ..., relation: _Optional[int] = ..., position: _Optional[_Union[_peer_pb2.Position, _Mapping]] = ..., cluster_id: _Optional[int] = ..., member_id: _Optional[int] = ..., name: _Optional[str] = ..., members: _Optional[_Iterable[_Union[_rpc_pb2.Member, _Mapping]]] = ..., has_leader: _Optional[bool] = ..., is_stopped: _Optional[bool] = ..., is_corrupt: _Optional[bool] = ..., is_verified: _Optional[bool] = ..., revision: _Optional[int] = ..., keys: _Optional[int] = ..., last_write_time: _Optional[int] = ..., superseded: _Optional[_Iterable[_Union[Superseded, _Mapping]]] = ..., last_term: _Optional[int] = ..., last_index: _Optional[int] = ..., awaits_operator: _Optional[bool] = ..., has_lost_entries: _Optional[bool] = ..., member_keys: _Optional[_Iterable[_Union[_peer_pb2.MemberKey, _Mapping]]] = ...) -> None: ...
+    def __init__(self, phase: _Optional[_Union[Phase, str]] = ..., relation: _Optional[int] = ..., position: _Optional[_Union[_peer_pb2.Position, _Mapping]] = ..., cluster_id: _Optional[int] = ..., member_id: _Optional[int] = ..., name: _Optional[str] = ..., members: _Optional[_Iterable[_Union[_rpc_pb2.Member, _Mapping]]] = ..., has_leader: _Optional[bool] = ..., is_stopped: _Optional[bool] = ..., is_corrupt: _Optional[bool] = ..., is_verified: _Optional[bool] = ..., revision: _Optional[int] = ..., keys: _Optional[int] = ..., last_write_time: _Optional[int] = ..., superseded: _Optional[_Iterable[_Union[Superseded, _Mapping]]] = ..., last_term: _Optional[int] = ..., last_index: _Optional[int] = ..., awaits_operator: _Optional[bool] = ..., has_lost_entries: _Optional[bool] = ..., removed: _Optional[_Iterable[int]] = ..., member_keys: _Optional[_Iterable[_Union[_peer_pb2.MemberKey, _Mapping]]] = ...) -> None: ...
 
 class SignedCall(_message.Message):
     __slots__ = ("nonce", "response", "proof")

@@ -39,6 +39,7 @@ from rusd.raft.history import Position
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.runtime.log import Logger
 from rusd.tls.handshake_errors import TlsHandshakeError
+from rusd.tls.key_status import KeyStatus
 from rusd.wire.address import remote_address
 
 _NOTSENT_LOWAT_BYTES: Final = 128 << 10
@@ -269,9 +270,19 @@ class PeerConnection(asyncio.Protocol):
         return ssl_object is not None and bool(ssl_object.getpeercert())
 
     @property
+    def key_status(self) -> KeyStatus:
+        """The current status of the key in the remote side's certificate."""
+        status = self._transport.get_extra_info("key_status") if self._transport else None
+        return status if isinstance(status, KeyStatus) else KeyStatus.ADMITTED
+
+    @property
     def evidence(self) -> Evidence:
         """What the remote side has proved in its handshakes."""
-        return Evidence(self.remote_key, has_certificate=self.has_verified_certificate)
+        return Evidence(
+            self.remote_key,
+            has_certificate=self.has_verified_certificate,
+            is_stranger=self.key_status is not KeyStatus.ADMITTED,
+        )
 
     # Choosing the frame handler and the limits, and pausing the connection.
 

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable
 from functools import partial
+from typing import Final
 
 from rusd.config.url import parse_url
 from rusd.pb.peer_pb2 import Proof
@@ -23,7 +24,10 @@ from rusd.peers.handshake import (
 from rusd.peers.keys import KeyRing, Statement, is_valid
 from rusd.peers.protocol import PEER_FRAME_HEADER_BYTES, ConnectionType, FrameIterator, FrameKind
 from rusd.tls.handshake_errors import TlsHandshakeError
+from rusd.tls.key_status import KeyStatus
 from rusd.wire.address import connect
+
+_HEARD: Final = KeyStatus.ADMITTED, KeyStatus.UNLISTED
 
 
 async def dial(
@@ -56,6 +60,11 @@ async def dial(
             )
         else:
             await connect(lambda: connection, address, port, timeout_s, source)
+        # Safety: a response to a non-member's call is believed for its certificate. An unlisted
+        # machine is still heard, because it may serve a conflicting history.
+        status = connection.key_status
+        if hello.purpose == ConnectionType.ASK and status not in _HEARD:
+            raise TlsHandshakeError(f"{url}: {status.value}")
         try:
             await _perform_handshake(context, connection, hello, handshake)
         except TimeoutError:

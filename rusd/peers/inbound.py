@@ -37,6 +37,8 @@ from rusd.peers.protocol import (
     CERTIFIED_NON_MEMBER,
     PONG_FRAME,
     REVERSE_REQUEST_FRAME,
+    STRANGER,
+    STRANGER_METHODS,
     ConnectionType,
     FrameIterator,
     FrameKind,
@@ -326,6 +328,8 @@ class PeerAcceptor:
         check_history(context.history, hello.position)
         # Safety: the checks below have effects, such as disconnecting the member's other process.
         if not context.admits(connection):
+            if reason := connection.key_status.value:
+                raise HandshakeRejectedError(RejectReason.UNTRUSTED_KEY, reason)
             if context.keys is not None and context.keys.awaits_pin(hello.sender):
                 text = (
                     f"member {hello.sender:x} is new, and is admitted once member "
@@ -587,8 +591,11 @@ class _NonMemberSession:
                 call = decode_rpc_request(payload)
                 public = call.method in self._acceptor.public_methods
                 handler = self._acceptor.rpc_handlers.get(call.method) if public else None
-                if handler is not None and connection.has_verified_certificate:
-                    handler = partial(_call_as_certified, handler)
+                if handler is not None and connection.evidence.is_stranger:
+                    is_allowed = call.method in STRANGER_METHODS
+                    handler = partial(_call_as, STRANGER, handler) if is_allowed else None
+                elif handler is not None and connection.has_verified_certificate:
+                    handler = partial(_call_as, CERTIFIED_NON_MEMBER, handler)
                 self._rpc_dispatcher.dispatch(call, handler)
             else:
                 raise PeerProtocolError(f"unexpected frame of kind {kind}")
@@ -600,8 +607,8 @@ class _NonMemberSession:
         self._acceptor.on_non_member_lost(connection)
 
 
-def _call_as_certified(handler: RpcHandler, _member: int, body: bytes) -> Steps[bytes]:
-    return handler(CERTIFIED_NON_MEMBER, body)
+def _call_as(caller: int, handler: RpcHandler, _member: int, body: bytes) -> Steps[bytes]:
+    return handler(caller, body)
 
 
 def _oldest_connection_of_busiest_host(connections: Iterable[PeerConnection]) -> PeerConnection:

@@ -10,7 +10,8 @@ public half. Peers always prove their keys. While keys are *required*, a peer is
 * for a listed member without a recorded key, with the key that was *pinned* when this member dialed
   its registered peer URL; or
 * with a key that a known member has *endorsed*, directly or through later members; or
-* with a certificate that only members can have (`rusd.tls.peer_identity`).
+* with a certificate that only members can have (`rusd.tls.peer_identity`). In a cluster from
+  `rusd init`, its key must also be recorded (`rusd.pki.ledger`).
 
 The root password proves less: its holder is believed, and may replace a lost member.
 
@@ -64,6 +65,8 @@ class Evidence:
     key: MemberKey | None = None
     has_certificate: bool = False
     """Whether the peer port's TLS settings have accepted its certificate."""
+    is_stranger: bool = False
+    """Whether that certificate is from the CA of `rusd init`, but its key is not admitted."""
     knows_password: bool = False
     """Whether it has proved an administrator's password."""
     dialed_urls: frozenset[str] = frozenset()
@@ -152,14 +155,20 @@ class KeyRing:
 
     def grants(self, privilege: Privilege, evidence: Evidence) -> bool:
         """Returns whether a peer with this `evidence` has `privilege`."""
+        key = evidence.key
+        # Safety: a former machine has the CAs' keys and the password's hash, and may listen at a
+        # new member's address. Only what the log records tells a member from it.
+        if evidence.is_stranger:
+            return (
+                privilege is Privilege.REPLICATE and key is not None and self._is_current(key, {})
+            )
         if not self.is_required:
             return True
         # Safety: an application can have a certificate from a CA that peers and clients share.
         if evidence.has_certificate and self.certificates_identify_members():
             return True
-        key = evidence.key
         if privilege is Privilege.REPLICATE:
-            return key is not None and self._is_current(key)
+            return key is not None and self._is_current(key, self._pinned)
         if evidence.knows_password:
             return True
         if privilege is Privilege.REPORT:
@@ -171,13 +180,13 @@ class KeyRing:
             or (evidence.is_invited and self._recognizes(key))
         )
 
-    def _is_current(self, key: MemberKey) -> bool:
+    def _is_current(self, key: MemberKey, pinned: dict[int, bytes]) -> bool:
         """Returns whether `key` is that of the current member that it names."""
         recorded = self._recorded.get(key.member_id)
         # Safety: a recorded key is the only one for its member. No pin or endorsement replaces it.
         if recorded is not None:
             return key.public_key == recorded and key.member_id not in self.trusted.removed
-        return self._is_endorsed(key, self._pinned | self._recorded, self.trusted.removed)
+        return self._is_endorsed(key, pinned | self._recorded, self.trusted.removed)
 
     def awaits_pin(self, member: int) -> bool:
         """Returns whether `member` has no recorded key, and has not been dialed at its URL yet."""

@@ -42,6 +42,8 @@ MAX_TERM_OR_INDEX: Final = (1 << 63) - 1
 
 CERTIFIED_NON_MEMBER: Final = -1
 """The caller's ID that a public RPC's handler gets for a non-member with a verified certificate."""
+STRANGER: Final = -2
+"""Like `CERTIFIED_NON_MEMBER`, for a caller whose key is not admitted (`Evidence.is_stranger`)."""
 
 PEER_FRAME_HEADER_BYTES: Final = 5
 _pack_header: Final = Struct(">IB").pack
@@ -172,6 +174,9 @@ class PeerMethod(IntEnum):
     PKI_SYNC = 25
     """Merges the CAs and revocations of members that have `--pki-dir` (`pki.proto`)."""
 
+
+STRANGER_METHODS: Final = frozenset((PeerMethod.PROBE, PeerMethod.TOKEN, PeerMethod.REJOIN))
+"""The public methods that a `STRANGER` may call, to learn that it is no member."""
 
 BULK_MESSAGE_KINDS: Final = frozenset(
     (MessageKind.APPEND, MessageKind.SNAPSHOT, MessageKind.PROPOSE)

@@ -2,15 +2,16 @@
 
 `authority.json` has the `State`, with the CAs' keys. `PkiDirectory.refresh` derives the PEM files
 that the member's TLS flags name from it, so the next call completes an interrupted change, and
-repairs a lost or corrupt file.
-A renewal keeps the private key. It therefore replaces a single file, and no reader ever sees a
-certificate with the wrong key.
+repairs a lost or corrupt file. With many records, the latest changes are in `recent.json`.
+
+A renewal keeps the private key. It therefore replaces a single file, and no reader sees a
+certificate with the wrong key. Only a rotation, a revocation or its loss replaces a key.
 """
 
 import ipaddress
 import re
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -23,11 +24,12 @@ from rusd.pb import pki_pb2 as pb
 from rusd.pki import state as pki
 from rusd.pki.authority import LOCAL_HOSTS, decode_key, encode_key, generate_key
 from rusd.pki.state import PkiError, Port
-from rusd.runtime.files import replace_owned_file
+from rusd.runtime.files import exists, replace_owned_file, sync_directory
 from rusd.tls.chain import CERTIFICATE_PARSE_ERRORS, subject_alt_names
 from rusd.tls.pem import find_blocks
 
 STATE_FILE: Final = "authority.json"
+_RECENT_FILE: Final = "recent.json"
 CERTIFICATE_FILES: Final = {
     "trusted-ca-file": "client-ca.crt",
     "cert-file": "server.crt",
@@ -90,10 +92,15 @@ class PkiDirectory:
         """Returns the names and addresses in the member's certificate; none if it is lost."""
         return _hosts_of(self._read_leaf("server"))
 
+    def own_keys(self) -> set[bytes]:
+        """Returns the `Record.key` of each of the machine's certificates."""
+        leaves = map(self._read_leaf, ("peer", "server", "root"))
+        return {pki.key_digest(each) for each in leaves if each is not None}
+
     def own_files(self) -> list[Path]:
         """Returns the paths of the files that this class writes, with the CAs' keys last."""
         derived = (*CERTIFICATE_FILES.values(), "root.crt", "root.key", "client.crl", "peer.crl")
-        return [self.path / name for name in (*derived, STATE_FILE)]
+        return [self.path / name for name in (*derived, _RECENT_FILE, STATE_FILE)]
 
     def appended_cas(self, state: pb.State, port: Port) -> list[bytes]:
         """Returns the CAs that an operator has added to a port's file on this machine alone."""
@@ -107,6 +114,10 @@ class PkiDirectory:
             state = json_format.Parse(path.read_bytes(), pb.State(), ignore_unknown_fields=True)
             for port in ("client", "peer"):
                 pki.signer(state, port, self._time())
+            if exists(path := self.path / _RECENT_FILE):
+                recent = pb.State()
+                json_format.Parse(path.read_bytes(), recent, ignore_unknown_fields=True)
+                state = pki.merge(state, recent)
         except FileNotFoundError:
             raise PkiError(f"{path} is missing: {_REPAIR}") from None
         except (json_format.ParseError, ValueError, IndexError):
@@ -116,14 +127,27 @@ class PkiDirectory:
 
     def save(self, state: pb.State) -> None:
         """Stores `state`. Call `refresh` afterwards."""
-        text = json_format.MessageToJson(state, preserving_proto_field_name=True)
-        self._write(STATE_FILE, f"{text}\n".encode())
+        self._write(STATE_FILE, _to_json(state))
+        if exists(self.path / _RECENT_FILE):
+            (self.path / _RECENT_FILE).unlink()
+            sync_directory(self.path)
 
-    def refresh(
+    def save_recent(self, records: Sequence[pb.Record]) -> None:
+        """Stores all records that have changed since `save`."""
+        self._write(_RECENT_FILE, _to_json(pb.State(records=records)))
+
+    def refresh(self, state: pb.State, member: str, hosts: Sequence[str]) -> pb.State:
+        """Calls `derive_files` for the stored `state`. Returns it with the new records, stored."""
+        if records := self.derive_files(state, member, hosts):
+            state = pki.with_records(state, *records)
+            self.save(state)
+        return state
+
+    def derive_files(
         self, state: pb.State, member: str, hosts: Sequence[str], shared: SharedTrust | None = None
-    ) -> pb.State:
-        """Brings the PEM files up to date with the stored `state`, and renews the certificates that
-        are due. Returns the state, which has a new record if root's certificate was renewed.
+    ) -> list[pb.Record]:
+        """Brings the PEM files up to date, and renews the certificates that are due. Returns the
+        records that the machine's keys lack. `state` needs only the revoked and the machines' ones.
 
         The member's certificates are valid for `hosts`. Without `shared`, the files keep the
         further names and CAs that they had.
@@ -135,11 +159,12 @@ class PkiDirectory:
         self._write_crl(state, "peer")
         further = self.hosts() if shared is None else shared.hosts
         hosts = list(dict.fromkeys(map(canonical_host, (*hosts, *LOCAL_HOSTS, *further))))
-        state = self._renew(state, "peer", "peer", pki.PEER_COMMON_NAME, hosts)
-        # A member presents its server certificate when it adds itself to the cluster, which only
-        # root may do. That key is no more exposed than the CAs' keys beside it.
-        state = self._renew(state, "client", "server", pki.ROOT_USER, hosts)
-        return self._renew(state, "client", "root", pki.ROOT_USER, holder=member)
+        records = (
+            self._renew(state, "peer", member, hosts),
+            self._renew(state, "server", member, hosts),
+            self._renew(state, "root", member),
+        )
+        return [each for each in records if each is not None]
 
     def _write_trusted(self, state: pb.State, port: Port, shared: bytes | None) -> None:
         """Writes a port's CA file, with the `shared` CAs or else those that it had. It keeps the
@@ -183,25 +208,17 @@ class PkiDirectory:
             self._write(name, b"".join((*lists, *appended)))
 
     def _renew(
-        self,
-        state: pb.State,
-        port: Port,
-        stem: str,
-        name: str,
-        hosts: Sequence[str] = (),
-        holder: str = "",
-    ) -> pb.State:
-        """Keeps `stem`.crt and `stem`.key valid. With a `holder`, the certificate gets a record."""
+        self, state: pb.State, stem: str, member: str, hosts: Sequence[str] = ()
+    ) -> pb.Record | None:
+        """Keeps `stem`.crt and `stem`.key valid. Returns the key's record if `state` lacks it."""
+        port: Port = "peer" if stem == "peer" else "client"
+        name = pki.PEER_COMMON_NAME if stem == "peer" else pki.ROOT_USER
         leaf = self._read_leaf(stem)
-        revoked = {each.serial for each in state.records if each.is_revoked}
-        key = None
-        # Safety: the key of a revoked certificate may have leaked, so it is not used again.
-        if leaf is None or pki.serial_of(leaf) not in revoked:
-            with suppress(ValueError):
-                key = decode_key(self._read(f"{stem}.key"))
-        if key is None:
-            key = generate_key()
-            self._write(f"{stem}.key", encode_key(key))
+        stored = None
+        with suppress(ValueError):
+            stored = decode_key(self._read(f"{stem}.key"))
+        is_kept = stored is not None and (leaf is None or not _needs_new_key(leaf, state, port))
+        key = stored if stored is not None and is_kept else generate_key()
         now = self._time()
         if (
             leaf is None
@@ -212,13 +229,25 @@ class PkiDirectory:
             leaf = pki.sign(
                 state, port, key.public_key(), name, state.member_lifetime_s, hosts, now=now
             )
-            if holder:
-                # The record is stored first, so that no certificate exists that cannot be revoked.
-                state = pki.with_records(state, pki.record_of(leaf, pb.Record.MACHINE, holder))
-                self.save(state)
         chain = pki.server_chain(state, leaf) if stem == "server" else pki.chain(state, port, leaf)
-        self._write(f"{stem}.crt", chain.encode())
-        return state
+        if is_kept:
+            self._write(f"{stem}.crt", chain.encode())
+        else:
+            self._write_together({f"{stem}.key": encode_key(key), f"{stem}.crt": chain.encode()})
+        record = pki.record_of(leaf, pb.Record.MACHINE, member)
+        record.issuer = pki.issuer_names(state)[-1]
+        record.file = stem
+        return None if any(each.key == record.key for each in state.records) else record
+
+    def _write_together(self, files: Mapping[str, bytes]) -> None:
+        """Replaces several files with no fsync between them, so that hardly any reader gets a key
+        with another's certificate.
+        """
+        for name, content in files.items():
+            self._write(f"{name}.new.part", content)
+        for name in files:
+            (self.path / f"{name}.new.part").replace(self.path / name)
+        sync_directory(self.path)
 
     def _read(self, name: str) -> bytes:
         try:
@@ -256,6 +285,23 @@ def _foreign_cas(content: bytes, state: pb.State, port: Port) -> list[bytes]:
     """
     own = {each.certificate.encode() for each in pki.authorities(state, port)}
     return [each for each in find_blocks(content, "CERTIFICATE") if each not in own]
+
+
+def _to_json(state: pb.State) -> bytes:
+    return f"{json_format.MessageToJson(state, preserving_proto_field_name=True)}\n".encode()
+
+
+def _needs_new_key(leaf: x509.Certificate, state: pb.State, port: Port) -> bool:
+    """Returns whether a key was revoked, or is older than a rotation. It may have leaked."""
+    key = pki.key_digest(leaf)
+    serial = pki.serial_of(leaf)
+    records = [each for each in state.records if each.key == key or each.serial == serial]
+    issuers = [pki.decode(each.certificate).subject for each in pki.trusted(state, port)]
+    if leaf.issuer not in issuers or any(each.is_revoked for each in records):
+        return True
+    # A member that is down knows only the old peer key, and needs it to learn of the rotation.
+    is_due = port == "client" or state.generations[-1].phase == pb.Generation.LAST_KEYS
+    return is_due and any(each.issuer != pki.issuer_names(state)[-1] for each in records)
 
 
 def _is_due(leaf: x509.Certificate, ca: x509.Certificate, state: pb.State, now: float) -> bool:

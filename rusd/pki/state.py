@@ -1,9 +1,9 @@
 """The CAs of a cluster, and the records of the certificates that they have issued.
 
-Every member has a copy of this `State`, and may change it without a quorum. A change only adds a
-generation or a record, retires a generation, or revokes or redeems a record, and none is ever
-undone. So `merge` gives the same result in any order, and a member that was down catches up from
-any other.
+Every member has a copy of this `State`. A change only adds a generation or a record, advances or
+retires a generation, or revokes, redeems or places a record, and none is ever undone. So `merge`
+gives the same result in any order, and a member that was down catches up from any other.
+`rusd.pki.ledger` says who may make a change, and what a record is for.
 
 A rotation adds a generation, which signs at once. Its CAs are cross-signed by the previous ones,
 as in Docker Swarm, so a client or a member that knows only those still verifies its certificates.
@@ -17,13 +17,15 @@ import hashlib
 import secrets
 import time
 from collections.abc import Sequence
+from datetime import datetime
 from typing import Final, Literal
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
-from cryptography.hazmat.primitives.serialization import Encoding
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from cryptography.x509.oid import NameOID
 
+from rusd import RELEASE_DATE
 from rusd.pb import pki_pb2 as pb
 from rusd.pki.authority import CertificateAuthority, Credential, decode_key
 
@@ -34,6 +36,10 @@ SHORT_SERIAL_DIGITS: Final = 12
 """How much of a serial number is shown, and must be given."""
 PEER_COMMON_NAME: Final = "rusd peer"
 DAY_S: Final = 86400
+_CA_DAYS: Final = 3650
+_CA_BEGINS_AT: Final = datetime.fromisoformat("2020-01-01T00:00Z").timestamp()
+"""A CA is not dated by the clock, because one that is not yet valid would lock everybody out."""
+_RELEASED_AT: Final = datetime.fromisoformat(f"{RELEASE_DATE}T00:00Z").timestamp()
 
 
 class PkiError(Exception):
@@ -42,16 +48,21 @@ class PkiError(Exception):
 
 def create_state(member_lifetime_s: int, now: float | None = None) -> pb.State:
     """Returns the state of a new cluster."""
-    return with_new_generation(pb.State(member_lifetime_s=member_lifetime_s), now)
+    state = pb.State(member_lifetime_s=member_lifetime_s, requires_records=True)
+    return with_new_generation(state, now)
 
 
 def with_new_generation(state: pb.State, now: float | None = None) -> pb.State:
     """Returns `state` with new CAs, which begins a rotation if it had others."""
     suffix = secrets.token_hex(4)
+    now = max(time.time() if now is None else now, _RELEASED_AT)
+    days = (now - _CA_BEGINS_AT) / DAY_S + _CA_DAYS
 
     def create(port: Port) -> pb.Authority:
-        new = CertificateAuthority.create(f"rusd {port} CA {suffix}", now=now)
-        cross = encode(signer(state, port, now).cross_sign(new)) if state.generations else ""
+        new = CertificateAuthority.create(f"rusd {port} CA {suffix}", days, _CA_BEGINS_AT)
+        cross = ""
+        if state.generations:
+            cross = encode(signer(state, port, _CA_BEGINS_AT).cross_sign(new, days))
         return pb.Authority(
             certificate=new.credential.certificate_pem.decode(),
             key=new.credential.key_pem.decode(),
@@ -92,30 +103,67 @@ def merge(one: pb.State, other: pb.State) -> pb.State:
     """Returns the state that has the changes of both, without the records of retired CAs."""
     generations: dict[str, pb.Generation] = {}
     for generation in (*one.generations, *other.generations):
+        known = generations.setdefault(generation.client.certificate, generation)
         # Safety: a retired generation wins, or a member with an old copy would revive its CAs.
-        if generation.client.certificate not in generations or not generation.client.key:
-            generations[generation.client.certificate] = generation
-    ordered = sorted(generations.values(), key=lambda each: (each.number, each.client.certificate))
+        kept = known if generation.client.key else generation
+        generations[generation.client.certificate] = pb.Generation(
+            number=kept.number,
+            client=kept.client,
+            peer=kept.peer,
+            phase=max(known.phase, generation.phase),
+        )
     merged = pb.State(
-        generations=ordered,
+        generations=sorted(
+            generations.values(), key=lambda x: (x.number, x.phase, x.client.certificate)
+        ),
         member_lifetime_s=max(one.member_lifetime_s, other.member_lifetime_s),
+        requires_records=one.requires_records or other.requires_records,
     )
     records: dict[str, pb.Record] = {}
     for record in (*one.records, *other.records):
-        # Safety: merging skips unset fields, so a revocation and a redemption are never undone.
-        records.setdefault(record.serial, pb.Record()).MergeFrom(record)
+        records[record.serial] = merge_record(records.get(record.serial, pb.Record()), record)
     issuers = issuer_names(merged)
     merged.records.extend(each for _, each in sorted(records.items()) if each.issuer in issuers)
     return merged
 
 
-def without_expired(state: pb.State, now: float) -> pb.State:
-    """Returns `state` without the records of expired certificates."""
-    # Safety: a revocation outlives the expiry, because this machine's clock may be ahead.
-    kept = [each for each in state.records if each.is_revoked or not has_expired(each, now)]
+def merge_record(known: pb.Record, other: pb.Record) -> pb.Record:
+    """Returns `known` with the fields that only `other` has, and with the later place."""
+    merged = pb.Record()
+    # Safety: merging skips unset fields, so a revocation and a redemption are never undone.
+    merged.MergeFrom(other)
+    merged.MergeFrom(known)
+    if merged.HasField("place"):
+        places = known.place, other.place
+        merged.place.CopyFrom(max(places, key=lambda x: (x.version, x.member_id, x.peer_url)))
+    return merged
+
+
+def without_records(state: pb.State) -> pb.State:
+    """Returns a copy of the CAs."""
     return pb.State(
-        generations=state.generations, records=kept, member_lifetime_s=state.member_lifetime_s
+        generations=state.generations,
+        member_lifetime_s=state.member_lifetime_s,
+        requires_records=state.requires_records,
     )
+
+
+def for_previous_version(state: pb.State) -> pb.State:
+    """Returns what version 0.4.0 understands. Its merges would repeat unknown fields."""
+    known = pb.State(generations=state.generations, member_lifetime_s=state.member_lifetime_s)
+    known.records.extend(each for each in state.records if each.file in ("", "root"))
+    for generation in known.generations:
+        generation.ClearField("phase")
+    for record in known.records:
+        for name in ("key", "file", "place", "auth_revision"):
+            record.ClearField(name)
+    return known
+
+
+def has_previous_version_ca(state: pb.State) -> bool:
+    """Returns whether version 0.4.0, which dated its CAs by the clock, has made a trusted one."""
+    oldest = decode(trusted(state, "client")[0].certificate)
+    return oldest.not_valid_before_utc.timestamp() > _CA_BEGINS_AT
 
 
 def is_same_cluster(one: pb.State, other: pb.State) -> bool:
@@ -194,7 +242,7 @@ def server_chain(state: pb.State, leaf: x509.Certificate) -> str:
 
 
 def record_of(certificate: x509.Certificate, kind: pb.Record.Kind, holder: str = "") -> pb.Record:
-    """Returns the record of a certificate that a client CA has just issued."""
+    """Returns the record of a certificate."""
     return pb.Record(
         serial=serial_of(certificate),
         kind=kind,
@@ -202,6 +250,7 @@ def record_of(certificate: x509.Certificate, kind: pb.Record.Kind, holder: str =
         issuer=common_name(certificate.issuer),
         expires_at=expiry(certificate),
         holder=holder,
+        key=key_digest(certificate),
     )
 
 
@@ -219,8 +268,8 @@ def revoked_serials(state: pb.State, port: Port) -> list[list[int]]:
 
 
 def has_expired(record: pb.Record, now: float) -> bool:
-    """Returns whether a certificate has expired."""
-    return record.expires_at <= now
+    """Returns whether a record has expired. That of a machine's key outlasts its certificates."""
+    return record.expires_at <= now and not record.file
 
 
 def is_valid(record: pb.Record, now: float) -> bool:
@@ -231,6 +280,14 @@ def is_valid(record: pb.Record, now: float) -> bool:
 def serial_of(certificate: x509.Certificate) -> str:
     """Returns a certificate's `Record.serial`."""
     return f"{certificate.serial_number:040x}"
+
+
+def key_digest(certificate: x509.Certificate) -> bytes:
+    """Returns the digest by which a record or a token names a key. A CA and its cross certificate
+    have the same.
+    """
+    key = certificate.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+    return hashlib.sha256(key).digest()
 
 
 def expiry(certificate: x509.Certificate) -> int:

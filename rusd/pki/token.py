@@ -30,11 +30,12 @@ The protocol:
    leaves the token unused. It adds a learner at the machine's peer URL, durably stores a digest of
    the `attempt` in the record, and then responds with the `State`, which has the CAs' keys. Only a
    request with that `attempt` can follow, so that a lost response does not cost the token.
-5. `rusd join` stores the state with the invitation revoked, generates its own keys, and issues its
-   certificates. Its member starts as that learner, and spreads the revocation, after which the
-   invitation's certificate no longer passes a handshake.
+5. `rusd join` stores the state, generates its own keys, and issues its certificates. It calls
+   `Pki.Join` again with their records, without which no member would admit it (`rusd.pki.ledger`).
+6. It stores the invitation as revoked. Its member starts as that learner, and spreads the
+   revocation, after which the invitation's certificate no longer passes a handshake.
 
-An unused token is therefore worth as much as root's certificate. Between steps 4 and 5, a copy of
+An unused token is therefore worth as much as root's certificate. Between steps 4 and 6, a copy of
 it passes the handshake, but names no user.
 """
 
@@ -52,10 +53,10 @@ from typing import Final
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+from cryptography.hazmat.primitives.serialization import Encoding
 
 from rusd.config.url import Url, parse_url
-from rusd.pki.state import PkiError
+from rusd.pki.state import PkiError, key_digest
 from rusd.tls.chain import CERTIFICATE_PARSE_ERRORS, peer_chain
 from rusd.tls.trust import client_ssl_context
 
@@ -77,12 +78,6 @@ class Token:
     url: Url
     certificate: x509.Certificate
     key: ec.EllipticCurvePrivateKey = field(repr=False)
-
-
-def key_digest(certificate: x509.Certificate) -> bytes:
-    """Returns the digest by which a token names a CA. The CA's cross certificate has the same."""
-    key = certificate.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
-    return hashlib.sha256(key).digest()
 
 
 def format_token(token: Token) -> str:

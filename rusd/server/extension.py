@@ -119,6 +119,9 @@ class Extension:
         self.config = config
         self.log = log
 
+    def observe_tls(self, _tls: TlsEndpoints, /) -> None:
+        """Shows the extension the member's TLS connections, before any port accepts one."""
+
     async def check_bootstrap(self, _environment: Environment, /) -> str:
         """Returns why this member must wait instead of bootstrapping a new cluster; empty if it
         need not. It is called again until then. Raises BootstrapError to refuse the start.
@@ -143,9 +146,6 @@ class Extension:
     def metrics(self) -> Sequence[MetricFamily]:
         """Returns the extension's metrics. Called once."""
         return ()
-
-    def observe_tls(self, _tls: TlsEndpoints, /) -> None:
-        """Shows the extension the member's TLS connections."""
 
     def pages(self, _metrics: Sequence[MetricFamily], /) -> Mapping[str, HttpHandler]:
         """Returns the extension's unauthenticated HTTP pages by path.

@@ -104,7 +104,6 @@ class Listeners:
             GrpcMetrics(server, list(services.rpcs), server.dispatcher.latency).families()
         )
         for extension in member.extensions:
-            extension.observe_tls(tls)
             pages.update(extension.pages(self._metrics_handler.families))
         self.http_paths = tuple(pages)
         """The HTTP paths of the client port, excluding those of the JSON gateway."""

@@ -240,6 +240,8 @@ async def _serve(
         extensions = [opened.enter_context(closing(each(config, log))) for each in extension_types]
         # The certificates are loaded after the extensions, one of which repairs them.
         tls = setup_tls(config, log)
+        for extension in extensions:
+            extension.observe_tls(tls)
         startup_listeners = opened.enter_context(closing(StartupListeners(config, tls, log)))
         # Warming the page cache is optional. If the database cannot be located, `Member.open` runs
         # into the same problem and deals with it.

@@ -182,6 +182,8 @@ class Membership:
     replacement, and those that `--force-new-cluster` has left behind.
     """
     on_key_recorded: list[Callable[[], None]] = field(default_factory=list, compare=False)
+    on_retired: list[Callable[[Member], None]] = field(default_factory=list, compare=False)
+    """Called with each member whose removal was neither forced nor part of its replacement."""
 
     @classmethod
     def load(cls, state: Rdict) -> "Membership | None":
@@ -338,13 +340,17 @@ class Membership:
         action = change.action
         id_ = change.member.ID
         if action == MemberAction.REMOVE:
-            urls = self.members.pop(id_).peerURLs
+            removed = self.members.pop(id_)
+            urls = removed.peerURLs
             self.removed.add(id_)
             row = b""
             # A removal that carries peer URLs announces that a new member will replace this one.
             if change.member.peerURLs:
                 self.awaiting_replacement[id_] = change.member
                 row = change.member.SerializeToString(deterministic=True)
+            elif not change.is_forced:
+                for callback in self.on_retired:
+                    callback(removed)
             return [
                 (_MEMBER_ROW_PREFIX + _ID_STRUCT.pack(id_), None),
                 (_REMOVED_ROW_PREFIX + _ID_STRUCT.pack(id_), row),

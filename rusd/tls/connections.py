@@ -1,6 +1,6 @@
 """Keeps the certificate chain of each open connection, to verify it again when trust changes."""
 
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from typing import Final, NamedTuple, Protocol, runtime_checkable
 
@@ -9,6 +9,7 @@ from cryptography import x509
 from rusd.runtime.log import Logger
 from rusd.tls.chain import RemoteChain, common_name
 from rusd.tls.handshake_errors import CertificateRevokedError
+from rusd.tls.key_status import KeyStatus
 from rusd.tls.reload import FileReloader
 from rusd.tls.revocation import RevocationLists
 from rusd.tls.transport import TlsTransport
@@ -54,11 +55,26 @@ class OpenConnections:
         self._checked_against: object = None
         self._distrusted_polls: dict[RemoteChain, int] = {}
         """For each chain whose CA was removed, how often `close_distrusted` has not kept it."""
+        self.key_rule: Callable[[x509.Certificate, x509.Certificate], KeyStatus] | None = None
+        """Judges a certificate and the CA that has verified it. None admits every key."""
+
+    def key_status(self, chain: RemoteChain) -> KeyStatus:
+        """Returns the current status of a chain's key."""
+        if self.key_rule is None or not chain.verified:
+            return KeyStatus.ADMITTED
+        return self.key_rule(chain.verified[0], chain.verified[-1])
+
+    def close_unadmitted(self) -> None:
+        """Closes the connections whose keys are no longer admitted."""
+        for chain in list(self._by_chain):
+            if reason := self.key_status(chain).value:
+                self._close(chain, reason)
 
     def add(self, transport: TlsTransport, chain: RemoteChain) -> None:
         """Tracks a connection that has just passed its checks, until it closes."""
         self._by_chain.setdefault(chain, set()).add(transport)
         transport.on_closed = partial(self._remove, chain)
+        transport.key_status = partial(self.key_status, chain)
 
     def _remove(self, chain: RemoteChain, transport: TlsTransport) -> None:
         transports = self._by_chain[chain]

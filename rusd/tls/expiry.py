@@ -1,7 +1,7 @@
 """Warns before this member's certificates expire."""
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 from typing import Final
 
@@ -37,6 +37,10 @@ class CertExpiryMonitor:
         than 30 days, so `overdue` reports them, and `expiring` and the daily check do not.
         """
         self.self_renewed = frozenset(self_renewed)
+        self.issued: Callable[[], Mapping[str, float]] = dict
+        """Returns when the next of the clients' certificates expire, by their descriptions. Only a
+        member with `--pki-dir` knows them.
+        """
         self._files = sorted({*files} - {""})
         self._log = log
         self._expiry_times = FileReloader(self._read_expiry_times, self._files, log)
@@ -60,9 +64,13 @@ class CertExpiryMonitor:
         self._loaded_times = times
         return times
 
+    def all_expiry_times(self) -> dict[tuple[str, ...], float]:
+        """Like `expiry_times`, with the certificates in `issued`."""
+        return self.expiry_times() | {(name,): at for name, at in self.issued().items()}
+
     def next_expiry(self) -> int:
         """Returns the Unix time at which the first certificate expires, or 0 if there is none."""
-        return int(min(self.expiry_times().values(), default=0))
+        return int(min(self.all_expiry_times().values(), default=0))
 
     def expiring(self) -> Iterator[tuple[str, bool]]:
         """Yields (warning message, whether it has already expired) for each certificate that has

@@ -18,6 +18,7 @@ from typing import Any, Final, cast
 from rusd.tls.blocking_socket import TlsSocket
 from rusd.tls.error_messages import describe_tls_error, tls_error_reason
 from rusd.tls.handshake_errors import TlsHandshakeError
+from rusd.tls.key_status import KeyStatus
 from rusd.wire.address import remote_address
 from rusd.wire.listener import TLS_HANDSHAKE_RECORD_TYPE
 from rusd.wire.transport import SmallReads, replace_protocol
@@ -101,6 +102,8 @@ class TlsTransport:
         self.common_name_is_user = False
         """Whether the common name in the remote certificate authenticates a user."""
         self._common_name: str | None = None
+        self.key_status: Callable[[], KeyStatus] | None = None
+        """Returns the current status of the remote certificate's key."""
         self._on_connected = on_connected
         self._on_handshake_done = on_handshake_done
         self._on_handshake_data = on_handshake_data
@@ -415,10 +418,13 @@ class TlsTransport:
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         """Returns transport information, as in asyncio. The additional name "common_name" gives the
-        common name of the client's certificate, if that authenticates a user.
+        common name of the client's certificate, if that authenticates a user, and "key_status" its
+        `KeyStatus`.
         """
         if name == "ssl_object":
             return self.ssl
+        if name == "key_status":
+            return default if self.key_status is None else self.key_status()
         if name == "common_name":
             return self._common_name if self.common_name_is_user else default
         return self._tcp_transport.get_extra_info(name, default)

@@ -80,6 +80,9 @@ class PeerCertVerifier:
         check_issuers(chain.verified)
         self._check_names(certificate)
         self._check_revoked(chain)
+        # The peer port lets such a caller learn that it was removed (`rusd.peers.inbound`).
+        if self.settings.endpoint == "client" and (why := self.connections.key_status(chain).value):
+            raise CertificateRejectedError(f"tls: failed to verify certificate: {why}")
         return chain
 
     async def check_address(self, connection: ssl.SSLObject, address: str) -> None:

@@ -128,21 +128,44 @@ def remove(_session: CommandSession, args: tuple[str, ...]) -> None:
 def export(session: CommandSession, args: tuple[str, ...]) -> None:
     """Write a context with its certificates, key and password to FILE, or with "-" to stdout.
 
-    Exports the current context, or the one of --context.
+    Exports the current context, or the one of --context. For the context of `rusd init` or `rusd
+    join`, the cluster issues a new certificate of root. `rusd cert list` shows it under the name of
+    FILE, and `rusd cert revoke` ends it.
     """
     file = _only_argument(args, 'the file to write, or "-"')
     if not (name := session.settings.context):
         raise bad_arguments_error("choose the context to export with --context")
-    text = contexts.export_context(contexts.load_context(name))
+    # Replacing a link or a device, such as /dev/stdout, would not write to it.
+    is_special = os.path.islink(file) or (exists(Path(file)) and not is_regular_file(Path(file)))
+    if is_special and file != "-":
+        raise bad_arguments_error(f'{file} is not a regular file: use "-" for standard output')
+    saved = contexts.load_context(name)
+    if contexts.machine_directory(saved) is None:
+        text = contexts.export_context(saved)
+    else:
+        text = _export_with_own_certificate(session, saved, Path(file).name)
     if file == "-":
         click.echo(text, nl=False)
         return
-    # Replacing a link or a device, such as /dev/stdout, would not write to it.
-    if os.path.islink(file) or (exists(Path(file)) and not is_regular_file(Path(file))):
-        raise bad_arguments_error(f'{file} is not a regular file: use "-" for standard output')
     with atomic_output_file(Path(file)) as output:
         output.write(text.encode())
     click.echo(f'Wrote the context "{name}" to {file}. Keep it secret: it has the credentials.')
+
+
+def _export_with_own_certificate(session: CommandSession, saved: Context, holder: str) -> str:
+    """A copy of a machine's key could not be revoked alone, and would end with that machine."""
+    # Imported here because the other commands do not need the certificate libraries.
+    from rusd.cli.setup.methods import issue
+    from rusd.pb.pki_pb2 import IssueRequest
+    from rusd.pki.authority import VALIDITY_DAYS, encode_key
+    from rusd.pki.state import DAY_S, ROOT_USER
+
+    request = IssueRequest(name=ROOT_USER, holder=holder, lifetime_s=VALIDITY_DAYS * DAY_S)
+    key, issued = issue(session, request)
+    exported = saved._replace(
+        cacert=issued.ca, cert=issued.certificate, key=encode_key(key).decode()
+    )
+    return contexts.format_context(exported)
 
 
 @command("import", "FILE", flag("name", TEXT, "", "Name to use instead of the one in the file."))

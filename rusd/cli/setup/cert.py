@@ -58,6 +58,7 @@ _KINDS: Final = {
     pb.Record.INVITATION: "token",
     pb.Record.MEMBER: "member {}",
 }
+_PORTS: Final = {"server": "client port of {}", "peer": "peer port of {}"}
 
 
 def _one_argument(args: Sequence[str], what: str) -> str:
@@ -268,8 +269,8 @@ def member(
     """Issue certificates for a member that runs with flags.
 
     This is for `member add` and --join; `rusd join` needs none. Such a member gets no CA key, so it
-    neither renews its certificates nor learns of revocations, and no rotation can finish while it
-    is a member.
+    neither renews its certificates nor learns of revocations and removals, and no rotation can
+    finish while it is a member. Its certificates end with its removal.
     """
     name = _one_argument(args, "name")
     if not host:
@@ -293,19 +294,26 @@ def member(
 
 @command("list", "")
 def list_certificates(session: CommandSession, args: tuple[str, ...]) -> None:
-    """List the unexpired client certificates and tokens."""
+    """List the unexpired certificates and tokens."""
     reject_arguments(args)
     response = methods.call(session, methods.LIST, pb.ListRequest())
+    unexpired = [each for each in response.records if not pki.has_expired(each, time.time())]
+    response.ClearField("records")
+    response.records.extend(unexpired)
     table = TextTable(("Serial", "User", "For", "Expires", "Status"))
     for record in sorted(
         response.records, key=lambda each: (each.kind, each.user, each.expires_at)
     ):
         status = "valid" if record.issuer == response.issuers[-1] else "valid, from the previous CA"
+        status = "no member" if record.serial in response.unlisted else status
         status = "used" if record.redeemed_by else "revoked" if record.is_revoked else status
         user = "" if record.kind == pb.Record.INVITATION else record.user
-        purpose = _KINDS.get(record.kind, "").format(record.holder)
+        purpose = _PORTS.get(record.file) or _KINDS.get(record.kind, "")
+        if record.kind == pb.Record.USER and record.holder:
+            purpose = "exported context {}"
+        expiry = "renews itself" if record.file else _format_expiry(record)
         serial = record.serial[: pki.SHORT_SERIAL_DIGITS]
-        table.rows.append((serial, user, purpose, _format_expiry(record), status))
+        table.rows.append((serial, user, purpose.format(record.holder), expiry, status))
     session.printer.print_response(response, table.render_boxed)
 
 
@@ -348,12 +356,15 @@ def revoke(session: CommandSession, args: tuple[str, ...]) -> None:
 def rotate_ca(session: CommandSession, args: tuple[str, ...], wait: float) -> None:
     """Replace the cluster's CAs, while it keeps serving.
 
-    The members move to the new CAs at once. The previous ones stay trusted for as long as a member
-    or a client needs them, and this command says which do. Repeat it to finish the rotation.
+    It needs a quorum, and the members' clocks must agree. The members move to the new CAs at once,
+    and replace their keys. The previous CAs stay trusted for as long as a member or a client needs
+    them, and this command says which do. Repeat it to finish the rotation.
     """
     reject_arguments(args)
     listed = methods.call(session, methods.LIST, pb.ListRequest())
     is_resumed = len(listed.issuers) > 1
+    if listed.has_previous_version_ca:
+        _echo("A context that version 0.4.0 has exported ends with the old CA: export it again.")
     request = pb.RotateRequest(generation=listed.generation + (not is_resumed))
     _echo("Continuing the rotation." if is_resumed else "Creating new CAs.")
     sys.stdout.flush()

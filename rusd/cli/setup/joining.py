@@ -24,8 +24,9 @@ from rusd.pb.machine_pb2 import MachineRecord
 from rusd.pb.rpc_pb2 import Member
 from rusd.pki import state as pki
 from rusd.pki.authority import Credential
-from rusd.pki.state import PkiError
-from rusd.pki.token import Token, key_digest
+from rusd.pki.directory import STATE_FILE
+from rusd.pki.state import PkiError, key_digest
+from rusd.pki.token import Token
 
 _ATTEMPT_BYTES: Final = 16
 _JOIN_TIMEOUT_S: Final = 4 * CALL_TIMEOUT_S
@@ -91,17 +92,15 @@ def _join_first_time(
             raise
     settings = {"name": joined.name, **settings}
     record.state = MachineRecord.JOINING
-    state = _store(machine, record, stored, token, joined, settings, request.hosts)
+    state = _store(machine, record, stored, joined, settings, request.hosts)
+    _record_keys(machine, record, token, anchor, call, is_supported=joined.is_admitted)
     if not joined.is_admitted:
         _add_through_previous_version(machine, token, call, joined.lost)
     url = settings["advertise-client-urls"]
     machine.host.echo(f"Joining the cluster at {token.url}: {joined.name} at {url}")
     founding.report_files(machine, settings)
     if joined.lost.name:
-        machine.host.echo(
-            f"It replaces {joined.lost.name}, whose machine had the CAs' keys. Unless you erase "
-            "its disk, run `rusd cert rotate-ca`."
-        )
+        machine.host.echo(f"It replaces {joined.lost.name}.")
     machine.write_context(state, [url])
     machine.write_config(settings)
 
@@ -156,7 +155,8 @@ def _return(machine: Machine, record: MachineRecord, token: Token, request: Requ
     machine.supervisor.stop(settings)
     settings = {"name": joined.name, **settings}
     record.own.ID = joined.lost.ID
-    state = _store(machine, record, stored, token, joined, settings, request.hosts)
+    state = _store(machine, record, stored, joined, settings, request.hosts)
+    _record_keys(machine, record, token, anchor, call, is_supported=joined.is_admitted)
     machine.host.echo(f"This machine is the member {joined.name}. Its keys are up to date again.")
     machine.write_context(state, settings["advertise-client-urls"].split(",")[:1])
     if not machine.is_set_up:
@@ -174,14 +174,12 @@ def _store(
     machine: Machine,
     record: MachineRecord,
     stored: pb.State | None,
-    token: Token,
     joined: pb.JoinResponse,
     settings: Mapping[str, str],
     hosts: Sequence[str],
 ) -> pb.State:
     """Writes the files of `--pki-dir`. Returns the CAs' state."""
-    used = pb.Record(serial=pki.serial_of(token.certificate), is_revoked=True)
-    state = pki.merge(stored or pb.State(), pki.with_records(joined.state, used))
+    state = pki.merge(stored or pb.State(), joined.state)
     record.cluster_id = joined.header.cluster_id
     record.own.clientURLs[:] = settings["advertise-client-urls"].split(",")
     record.ClearField("others")
@@ -190,6 +188,31 @@ def _store(
     machine.write_record(record)
     machine.write_certificates(state, settings["name"], (Place.of(settings).address, *hosts))
     return state
+
+
+def _record_keys(
+    machine: Machine,
+    record: MachineRecord,
+    token: Token,
+    anchor: x509.Certificate,
+    call: pb.JoinRequest,
+    *,
+    is_supported: bool,
+) -> None:
+    """Has the cluster record the machine's keys, and then marks the token as used. Version 0.4.0
+    needs no records.
+    """
+    state = machine.pki.load()
+    if is_supported:
+        keys = machine.pki.own_keys()
+        own = [each for each in state.records if each.key in keys]
+        second = pb.JoinRequest(attempt=call.attempt, peer_url=call.peer_url, records=own)
+        with _connect(machine, token, anchor) as connection:
+            record.own.ID = _redeem(connection, token, second).member_id
+        machine.write_record(record)
+    used = pb.Record(serial=pki.serial_of(token.certificate), is_revoked=True)
+    machine.host.before_change(machine.pki.path / STATE_FILE)
+    machine.pki.save(pki.with_records(state, used))
 
 
 def _confirm_removal(machine: Machine, plan: pb.JoinResponse) -> None:

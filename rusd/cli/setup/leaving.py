@@ -38,8 +38,7 @@ def leave_cluster(machine: Machine) -> None:
         retire_machine(machine.pki.path)
     machine.host.echo(
         "This machine is retired, and its member will not start again. Remove it from the "
-        f"clients' endpoints.\nIt still has its data and the CAs' keys, which "
-        f"{machine.suggest('reset')} erases."
+        f"clients' endpoints.\nIt still has its data, which {machine.suggest('reset')} erases."
     )
 
 
@@ -67,10 +66,11 @@ def _remove(machine: Machine, survey: Survey) -> None:
             f"was changed. To erase this copy, run {machine.suggest('reset')}"
         )
     if (own := survey.own) is None:
+        if survey.is_removed:
+            return
         listing = _call(
             machine, members, methods.MEMBER_LIST, rpc.MemberListRequest(linearizable=True)
         )
-        # Safety: the member that has replied may only lag behind this one's addition.
         if sorted(x.ID for x in listing.members) != sorted(x.ID for x in members):
             raise _RetryError("the members are changing: wait until `rusd status` is steady")
         return

@@ -24,13 +24,12 @@ from rusd.config import ConfigError
 from rusd.config.url import parse_url
 from rusd.pb import pki_pb2 as pb
 from rusd.pki import state as pki
-from rusd.pki.state import PkiError
+from rusd.pki.state import PkiError, key_digest
 from rusd.pki.token import (
     MAX_TOKEN_CHARACTERS,
     PREFIX,
     Token,
     format_token,
-    key_digest,
     parse_token,
 )
 from rusd.runtime.prog_name import program_name

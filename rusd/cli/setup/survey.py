@@ -1,6 +1,7 @@
 """Asks the cluster what a machine's member is to it, for `leave`, `reset` and `move`.
 
-The questions go to the peer ports, which answer without a quorum, and can compare histories.
+The questions go to the peer ports, which answer without a quorum, and can compare histories. They
+answer a removed machine too, which the client ports reject.
 """
 
 from collections.abc import Mapping, Sequence
@@ -63,6 +64,11 @@ class Survey:
         by_id = (each for each in members if self.member_id == each.ID)
         by_urls = (each for each in members if sorted_peer_urls(each.peerURLs) == self.own_urls)
         return next(by_id, None) or next(by_urls, None)
+
+    @property
+    def is_removed(self) -> bool:
+        """Whether a serving member has applied the removal of this machine's member."""
+        return any(x.state.has_leader and self.member_id in x.state.removed for x in self.replies)
 
     @property
     def is_copy(self) -> bool:

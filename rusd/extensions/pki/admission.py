@@ -10,6 +10,7 @@ from functools import partial
 from typing import Final
 
 from rusd.config.url import parse_url
+from rusd.extensions.pki.sync import RetryLaterError
 from rusd.maintenance.diagnostics import display_name
 from rusd.membership.reconfiguration import MAX_READ_REPLICAS, MembershipChanger
 from rusd.membership.rejoin import RETRYABLE_CHANGE_ERRORS
@@ -24,10 +25,6 @@ from rusd.statemachine.membership import Membership, TooManyLearnersError, TooMa
 _RETRY_DELAY_S: Final = 0.25
 _MAX_TRIES: Final = 28
 """A change is tried for 7 s, because a member counts only once it has been connected for 5 s."""
-
-
-class RetryLaterError(Exception):
-    """A call has failed, perhaps halfway, and the caller should repeat it. The message says why."""
 
 
 class Admission:

@@ -1,21 +1,27 @@
 """Connects a member to its `--pki-dir`."""
 
+import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from math import inf
 from typing import Final
 
 from rusd.api.rpc import Rpc
 from rusd.config import Config
-from rusd.extensions.pki.keeper import StateKeeper, StateSync
+from rusd.extensions.pki.expiry import IssuedExpiry
+from rusd.extensions.pki.holders import HolderTracker
+from rusd.extensions.pki.keeper import StateKeeper
 from rusd.extensions.pki.service import PkiService
 from rusd.extensions.pki.shared_trust import SharedTrustFollower
+from rusd.extensions.pki.sync import LedgerSync
 from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
 from rusd.node.environment import REAL_ENVIRONMENT, Environment
+from rusd.pb import pki_pb2 as pb
 from rusd.pki import state as pki
 from rusd.pki.state import PkiError
 from rusd.runtime.log import Logger
-from rusd.runtime.tasks import PeriodicTask
+from rusd.runtime.tasks import BackgroundTasks, PeriodicTask
 from rusd.server.extension import ClientApi, Extension, Node, ReplicatedState
 from rusd.tls.chain import common_name
 from rusd.tls.listeners import TlsEndpoints
@@ -26,7 +32,11 @@ _SYNC_INTERVAL_S: Final = 30.0
 change is also sent at once by the member that makes it.
 """
 _MAX_RENEWAL_INTERVAL_S: Final = 60.0
+_CLOSE_DELAY_S: Final = 0.5
+"""A client that has ended its own access, as `rusd leave` does, still gets its response."""
 _CA_WARNING_S: Final = 365 * pki.DAY_S
+_RECORDS_LEVEL: Final = 4
+"""From this feature level on, every machine records its keys."""
 
 
 class PkiExtension(Extension):
@@ -37,31 +47,51 @@ class PkiExtension(Extension):
     ) -> None:
         super().__init__(config, log)
         self._keeper = StateKeeper(config, environment, log)
+        self._ledger = self._keeper.ledger
         self._environment = environment
+        self._expiry = IssuedExpiry(
+            self._ledger, environment.time, lambda: (x.leaf for x in self._tls.client_connections())
+        )
+        self._tasks = BackgroundTasks()
         self._tls = TlsEndpoints()
-        self._synced_with: dict[int, float | None] = {}
+        self._synced_for: object = None
         self._synced_at = -inf
         self._has_caught_up = False
         self._poll_task = PeriodicTask(_POLL_INTERVAL_S, self._poll)
         # Renewal begins before the member is open, because it may wait for its peers for long.
-        interval_s = min(_MAX_RENEWAL_INTERVAL_S, self._keeper.state.member_lifetime_s / 10)
+        interval_s = min(_MAX_RENEWAL_INTERVAL_S, self._ledger.cas.member_lifetime_s / 10)
         self._renewal_task = PeriodicTask(interval_s, self._renew)
         self._renewal_task.start()
 
+    def observe_tls(self, tls: TlsEndpoints) -> None:
+        self._tls = tls
+        if tls.clients is not None:
+            tls.clients.verifier.connections.key_rule = partial(self._ledger.status, port="client")
+        if tls.dialer is not None:
+            tls.dialer.verifier.connections.key_rule = partial(self._ledger.status, port="peer")
+        if tls.expiry is not None:
+            tls.expiry.issued = self._expiry.expiry_times
+
     def attach(self, state: ReplicatedState, node: Node, _environment: Environment) -> None:
-        self._membership = state.membership
-        self._peers = node.peers
-        self._follower = SharedTrustFollower(self._keeper, state, node)
-        self._sync = StateSync(self._keeper, node.peers, state.membership, self._outdated_clients)
+        keeper = self._keeper
+        self._state = state
+        self._node = node
+        keeper.on_trust_change = self._close_unadmitted
+        self._follower = SharedTrustFollower(keeper, state, node)
+        sync = self._sync = LedgerSync(keeper, node, state.membership, self._outdated_clients)
+        self._holders = HolderTracker(
+            keeper,
+            state,
+            self.config.initial_advertise_peer_urls[0].text,
+            lambda: sync.has_caught_up,
+            self._commit_later,
+        )
         self._service = PkiService(
-            self.config, self._keeper, self._sync, state, node, self._outdated_clients, self.log
+            self.config, keeper, sync, self._holders, state, node, self._has_foreign_ca, self.log
         )
 
     def serve(self, _api: ClientApi) -> Sequence[Rpc]:
         return self._service.rpcs()
-
-    def observe_tls(self, tls: TlsEndpoints) -> None:
-        self._tls = tls
 
     def start(self) -> None:
         self._poll_task.start()
@@ -73,7 +103,7 @@ class PkiExtension(Extension):
         await self._poll()
 
     def findings(self) -> Iterator[Finding]:
-        state = self._keeper.state
+        state = self._ledger.cas
         problems = []
         if self._keeper.error:
             problems.append((self._keeper.error, "Correct that; the member keeps trying"))
@@ -87,37 +117,69 @@ class PkiExtension(Extension):
         for message, remedy in problems:
             yield Finding(DoctorCheck.CERTIFICATES, Severity.WARNING, message, remedy)
         yield from self._follower.findings()
+        yield from self._holders.findings()
+        yield from self._expiry.findings()
 
     def end_calls(self) -> None:
         self._service.stop()
 
     async def stop(self) -> None:
         self._poll_task.stop()
+        await asyncio.gather(*self._tasks)
 
     def close(self) -> None:
         self._renewal_task.stop()
         self._keeper.close()
 
-    async def _renew(self) -> None:
+    async def _commit(self, *, renews: bool = False) -> None:
         # The keeper logs a failure, and `findings` reports it.
         with suppress(PkiError):
-            await self._keeper.change()
+            await self._keeper.commit(renews=renews)
+
+    async def _renew(self) -> None:
+        await self._commit(renews=True)
+
+    def _commit_later(self) -> None:
+        self._tasks.start(self._commit())
 
     async def _poll(self) -> None:
         if self._has_caught_up:
             await self._follower.follow()
-        membership = self._membership
-        others = [each for each in membership.members.values() if membership.local_id != each.ID]
+        membership = self._state.membership
+        peers = self._node.peers
+        level = self._state.feature_level.number
         # A member that has just connected may have missed a change, or may bring one.
-        connections = {each.ID: self._peers.active_since(each.ID) for each in others}
+        members = [(x, peers.active_since(id_)) for id_, x in membership.members.items()]
+        leader = self._node.replica.leader
+        inputs = members, membership.resolution, leader, level, self._ledger.version
         now = self._environment.now()
-        if connections != self._synced_with or now - self._synced_at >= _SYNC_INTERVAL_S:
-            self._synced_with = connections
-            self._synced_at = now
-            await self._sync.with_all()
+        if inputs == self._synced_for and now - self._synced_at < _SYNC_INTERVAL_S:
+            return
+        self._synced_for = inputs
+        self._synced_at = now
+        is_current = await self._sync.confirm()
+        responses = await self._sync.with_all(is_current=is_current)
+        if is_current:
+            self._holders.follow()
+            if level >= _RECORDS_LEVEL and not self._ledger.cas.requires_records:
+                cas = self._ledger.cas.generations
+                self._ledger.merge(pb.State(generations=cas, requires_records=True))
+        await self._commit()
+        if leader and (not is_current or any(x and x.is_partial for x in responses.values())):
+            self._synced_for = None
+
+    def _close_unadmitted(self) -> None:
+        self._node.peers.disconnect_untrusted()
+        if self._tls.clients is not None:
+            connections = self._tls.clients.verifier.connections
+            asyncio.get_running_loop().call_later(_CLOSE_DELAY_S, connections.close_unadmitted)
+
+    def _has_foreign_ca(self, remote: str) -> bool:
+        connections = self._tls.client_connections()
+        return any(x.remote == remote and not self._ledger.is_own(x.ca) for x in connections)
 
     def _outdated_clients(self) -> list[str]:
-        state = self._keeper.state
-        previous = {pki.decode(each.certificate) for each in pki.trusted(state, "client")[:-1]}
-        connections = self._tls.client_connections()
+        trusted = pki.trusted(self._ledger.cas, "client")
+        previous = {pki.decode(each.certificate) for each in trusted[:-1]}
+        connections = self._tls.client_connections() if previous else ()
         return sorted({common_name(each.leaf) for each in connections if each.ca in previous})

@@ -3,7 +3,8 @@
 import asyncio
 import hashlib
 import secrets
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Final, TypeVar
 
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -17,25 +18,32 @@ from rusd.api.batch import each_request
 from rusd.api.method_permissions import Access
 from rusd.api.rpc import Audit, Rpc
 from rusd.config import Config
-from rusd.extensions.pki.admission import Admission, RetryLaterError
-from rusd.extensions.pki.keeper import StateKeeper, StateSync
+from rusd.extensions.pki.admission import Admission
+from rusd.extensions.pki.holders import HolderTracker
+from rusd.extensions.pki.keeper import StateKeeper
+from rusd.extensions.pki.rotation import Rotation
 from rusd.extensions.pki.shared_trust import setting_items
-from rusd.maintenance.diagnostics import display_name
-from rusd.node.linearizable_read import UNCONFIRMED_READ_ERRORS
+from rusd.extensions.pki.sync import LedgerSync, RetryLaterError
 from rusd.pb import pki_pb2 as pb
 from rusd.pki import state as pki
 from rusd.pki.state import PkiError
 from rusd.pki.token import INVITATION_PREFIX
 from rusd.runtime.log import Logger
-from rusd.runtime.shell import quote_word
 from rusd.runtime.tasks import BackgroundTasks
 from rusd.server.extension import Node, ReplicatedState
 from rusd.wire.grpc import Code, Status
 from rusd.wire.service import UnaryCall, UnaryClient
 
 _Request = TypeVar("_Request", bound=Message)
-_MAX_RECORDS: Final = 4000
-"""With more, the state might not fit into one peer RPC."""
+_MAX_RECORDS: Final = 50_000
+"""The most certificates that one CA issues. Their records are kept for as long as it is trusted."""
+_MAX_RECORDS_BEFORE_UPGRADE: Final = 4000
+"""Version 0.4.0 needs all records to fit into one peer RPC."""
+_ROOT_CERTIFICATE_NEEDED: Final = Status(
+    Code.PERMISSION_DENIED,
+    "rusd: permission denied: this needs a certificate of the user root from the cluster's own CA, "
+    "such as that of a machine's context or of `rusd context export`",
+)
 _MAX_NAME_BYTES: Final = 64
 """The longest common name (RFC 5280, appendix A)."""
 
@@ -47,34 +55,40 @@ class PkiService:
         self,
         config: Config,
         keeper: StateKeeper,
-        sync: StateSync,
+        sync: LedgerSync,
+        holders: HolderTracker,
         state: ReplicatedState,
         node: Node,
-        outdated_clients: Callable[[], Iterable[str]],
+        has_foreign_ca: Callable[[str], bool],
         log: Logger,
     ) -> None:
+        """`has_foreign_ca` returns whether an operator's CA has verified the client at an address."""
         self._url = config.advertise_client_urls[0].text
         self._keeper = keeper
+        self._ledger = keeper.ledger
+        self._holders = holders
         self._time = keeper.time
         self._admission = Admission(node.membership_changer, state.membership, node.peers)
         self._join_lock = asyncio.Lock()
+        self._rotation = Rotation(keeper, sync, state.membership)
+        self._rotation_lock = asyncio.Lock()
         self._sync = sync
         self._state = state
         self._membership = state.membership
         self._auth_store = state.auth_store
         self._node = node
-        self._outdated_clients = outdated_clients
+        self._has_foreign_ca = has_foreign_ca
         self._log = log
         self._tasks = BackgroundTasks()
 
     def rpcs(self) -> list[Rpc]:
         """Returns the service's RPCs. They have no HTTP routes."""
         return [
-            self._rpc("Issue", pb.IssueRequest, self._issue),
+            self._rpc("Issue", pb.IssueRequest, self._issue, grants=True),
             self._rpc("Join", pb.JoinRequest, self._join, Access.PER_REQUEST),
             self._rpc("List", pb.ListRequest, self._list, audit=Audit.DENIALS),
             self._rpc("Revoke", pb.RevokeRequest, self._revoke),
-            self._rpc("Rotate", pb.RotateRequest, self._rotate),
+            self._rpc("Rotate", pb.RotateRequest, self._rotate, grants=True),
         ]
 
     def stop(self) -> None:
@@ -89,6 +103,8 @@ class PkiService:
         serve: Callable[[str, _Request], Awaitable[Message]],
         access: Access = Access.ROOT,
         audit: Audit = Audit.ALL,
+        *,
+        grants: bool = False,
     ) -> Rpc:
         """Declares an RPC. `serve` gets the common name of the caller's certificate."""
 
@@ -112,6 +128,11 @@ class PkiService:
             if access is Access.ROOT and not self._auth_store.enabled and caller != pki.ROOT_USER:
                 client.fail(tag, errors.PERMISSION_DENIED)
                 return
+            # Safety: the root role is not enough. Any client can take it while authentication is
+            # off, and kube-apiserver has it. It can also set root's password, and add a client CA.
+            if grants and (caller != pki.ROOT_USER or self._has_foreign_ca(client.remote)):
+                client.fail(tag, _ROOT_CERTIFICATE_NEEDED)
+                return
             cancel_with_call(self._tasks.start(respond(client, tag, caller, request)), client, tag)
 
         handler = each_request(request_type.FromString, handle)
@@ -121,39 +142,70 @@ class PkiService:
         key = _parse_public_key(request.public_key)
         name, holder = self._subject(request)
         hosts = request.hosts if request.kind == pb.Record.MEMBER else []
-        await self._confirm_quorum()
+        await self._sync.require_quorum()
+        self._check_room()
+        ledger = self._ledger
+        cas = ledger.cas
         now = self._time()
-        response = pb.IssueResponse(endpoints=self._endpoints())
-
-        def issue(state: pb.State) -> pb.State:
-            if len(state.records) >= _MAX_RECORDS:
-                raise PkiError(
-                    f"the CA has issued {_MAX_RECORDS} certificates that are valid or revoked, "
-                    "which is the limit: `rusd cert rotate-ca` forgets the revoked ones"
-                )
-            try:
-                leaf = pki.sign(state, "client", key, name, request.lifetime_s, hosts, now=now)
-            except ValueError as error:
-                raise PkiError(f"cannot issue this certificate: {error}") from None
-            response.record.CopyFrom(pki.record_of(leaf, request.kind, holder))
-            response.certificate = pki.chain(state, "client", leaf)
+        try:
+            leaf = pki.sign(cas, "client", key, name, request.lifetime_s, hosts, now=now)
+        except ValueError as error:
+            raise PkiError(f"cannot issue this certificate: {error}") from None
+        record = pki.record_of(leaf, request.kind, holder)
+        if request.kind == pb.Record.USER:
+            record.auth_revision = self._auth_store.revision
+            self._revoke_predecessors(record)
+        response = pb.IssueResponse(
+            record=record,
+            certificate=pki.chain(cas, "client", leaf),
             # A client gets only the CA that signs, so it needs no second update after a rotation.
-            response.ca = pki.trusted(state, "client")[-1].certificate
-            if hosts:
-                lifetime_s = request.lifetime_s
-                # With one serial number, revoking the record revokes both certificates.
-                serial = leaf.serial_number
-                peer_name = pki.PEER_COMMON_NAME
-                peer = pki.sign(state, "peer", key, peer_name, lifetime_s, hosts, serial, now)
-                response.peer_certificate = pki.chain(state, "peer", peer)
-                response.ca = "".join(each.certificate for each in pki.trusted(state, "client"))
-                response.peer_ca = "".join(each.certificate for each in pki.trusted(state, "peer"))
-            return pki.with_records(state, response.record)
-
-        await self._keeper.change(issue)
-        self._log.info("issued a certificate", user=name, serial=response.record.serial)
-        await self._sync.with_all()
+            ca=pki.trusted(cas, "client")[-1].certificate,
+            endpoints=self._endpoints(),
+        )
+        if hosts:
+            # With one serial number, revoking the record revokes both certificates.
+            serial = leaf.serial_number
+            peer_name = pki.PEER_COMMON_NAME
+            peer = pki.sign(cas, "peer", key, peer_name, request.lifetime_s, hosts, serial, now)
+            response.peer_certificate = pki.chain(cas, "peer", peer)
+            response.ca = "".join(each.certificate for each in pki.trusted(cas, "client"))
+            response.peer_ca = "".join(each.certificate for each in pki.trusted(cas, "peer"))
+        ledger.add(record)
+        try:
+            await self._sync.share()
+            if pki.issuer_names(ledger.cas)[-1] != record.issuer:
+                raise RetryLaterError("the CAs have just changed: repeat this command")
+        except (PkiError, RetryLaterError):
+            # Nobody gets this certificate, so it must not pass for the successor of another.
+            ledger.revoke([record.serial])
+            raise
+        self._log.info("issued a certificate", user=name, serial=record.serial)
         return response
+
+    def _check_room(self) -> None:
+        """Raises PkiError if the signing CA has issued too many certificates."""
+        ledger = self._ledger
+        if not ledger.cas.requires_records and len(ledger.records) >= _MAX_RECORDS_BEFORE_UPGRADE:
+            raise PkiError(
+                f"version 0.4.0 supports {_MAX_RECORDS_BEFORE_UPGRADE} certificates: finalize the "
+                "upgrade, as in docs/operations/upgrades.md"
+            )
+        if len(ledger.records) < _MAX_RECORDS:
+            return
+        signing = pki.issuer_names(ledger.cas)[-1]
+        if sum(each.issuer == signing for each in ledger.records.values()) >= _MAX_RECORDS:
+            raise PkiError(
+                f"the CA has issued {_MAX_RECORDS} certificates, which is the limit: `rusd cert "
+                "rotate-ca` creates a new one, which can issue as many at once"
+            )
+
+    def _revoke_predecessors(self, new: pb.Record) -> None:
+        """Revokes the certificates of an earlier user whose name is about to be used again, and
+        whose deletion no member has seen, as under version 0.4.0.
+        """
+        if self._auth_store.enabled and self._auth_store.find_user(new.user) is None:
+            named = [each for each in self._ledger.records.values() if each.user == new.user]
+            self._ledger.revoke(x.serial for x in named if x.auth_revision < new.auth_revision)
 
     def _subject(self, request: pb.IssueRequest) -> tuple[str, str]:
         """Returns the `user` and the `holder` of a new record. Raises PkiError."""
@@ -169,7 +221,7 @@ class PkiService:
                 f'"{INVITATION_PREFIX}"'
             )
         if request.kind == pb.Record.USER:
-            return name, ""
+            return name, request.holder[:_MAX_NAME_BYTES]
         if request.kind == pb.Record.MEMBER and request.hosts:
             return pki.ROOT_USER, name
         raise PkiError("only a user, an invitation, or a member with hosts gets a certificate")
@@ -177,8 +229,10 @@ class PkiService:
     async def _join(self, caller: str, request: pb.JoinRequest) -> pb.JoinResponse:
         attempt = hashlib.sha256(request.attempt).hexdigest()
 
-        def find_invitation(state: pb.State) -> pb.Record:
-            record = next((x for x in state.records if x.user == caller), pb.Record())
+        def find_invitation() -> pb.Record:
+            record = next(
+                (x for x in self._ledger.records.values() if x.user == caller), pb.Record()
+            )
             # Safety: only the inviting member redeems a token, or two members could each do so.
             if record.kind != pb.Record.INVITATION or record.holder != self._url:
                 raise PkiError("this member knows no such token, or it has expired")
@@ -187,19 +241,19 @@ class PkiService:
                 raise PkiError("the token has already been used, or has expired or been revoked")
             return record
 
-        def redeem(state: pb.State) -> pb.State:
-            serial = find_invitation(state).serial
-            return pki.with_records(state, pb.Record(serial=serial, redeemed_by=attempt))
+        async def redeem() -> None:
+            self._ledger.add(pb.Record(serial=find_invitation().serial, redeemed_by=attempt))
+            await self._keeper.commit()
 
         # Any client can call this method, so others are turned away before they wait for the lock.
         if not caller.startswith(INVITATION_PREFIX) or not request.attempt:
             raise PkiError("joining needs a token from `rusd invite`")
         async with self._join_lock:
-            is_repeated = bool(find_invitation(self._keeper.state).redeemed_by)
-            await self._confirm_quorum()
-            response = await self._admission.admit(
-                request, lambda: self._keeper.change(redeem), is_repeated=is_repeated
-            )
+            is_repeated = bool(find_invitation().redeemed_by)
+            await self._sync.require_quorum()
+            if is_repeated and request.records:
+                return await self._record_machine(request)
+            response = await self._admission.admit(request, redeem, is_repeated=is_repeated)
         if response.is_admitted:
             self._log.info(
                 "a machine has redeemed an invitation, and has received the CAs' keys",
@@ -207,17 +261,31 @@ class PkiService:
                 name=response.name,
                 peer_url=request.peer_url,
             )
-            response.state.CopyFrom(self._keeper.state)
+            response.state.CopyFrom(self._ledger.state())
         return response
 
-    async def _confirm_quorum(self) -> None:
-        """Waits until this member's list of members is current. Raises RetryLaterError."""
-        try:
-            await self._node.read_index.confirm()
-        except UNCONFIRMED_READ_ERRORS:
-            raise RetryLaterError(
-                "the cluster has no quorum, and grants no access without one: start its members"
-            ) from None
+    async def _record_machine(self, request: pb.JoinRequest) -> pb.JoinResponse:
+        """Records the keys of a machine that has redeemed its token, and ends its predecessor's."""
+        ledger = self._ledger
+        members = self._membership.members.values()
+        member = next((each for each in members if request.peer_url in each.peerURLs), None)
+        if member is None:
+            raise RetryLaterError("the machine's member was removed meanwhile")
+        await self._sync.with_all(is_current=True)
+        self._holders.follow()
+        keys = {each.key for each in request.records}
+        placed = [x for x in ledger.machine_records.values() if x.place.member_id == member.ID]
+        for record in request.records:
+            version = ledger.records.get(record.serial, record).place.version + 1
+            place = pb.Place(version=version, member_id=member.ID, peer_url=request.peer_url)
+            record.place.CopyFrom(place)
+        ledger.add(*request.records)
+        if any(each.serial not in ledger.machine_records for each in request.records):
+            raise RetryLaterError("the CAs have just changed")
+        ledger.revoke(each.serial for each in placed if each.key not in keys)
+        self._holders.follow()
+        await self._sync.share()
+        return pb.JoinResponse(member_id=member.ID)
 
     def _endpoints(self) -> list[str]:
         """Returns the URLs for clients. A learner is left out, because it rejects their calls."""
@@ -225,98 +293,40 @@ class PkiService:
         return setting_items(self._state, "endpoints") or sorted(voters)
 
     async def _list(self, _caller: str, _request: pb.ListRequest) -> pb.ListResponse:
-        await self._sync.with_all()
-        state = self._keeper.state
+        await self._sync.with_all(is_current=await self._sync.confirm())
+        ledger = self._ledger
         return pb.ListResponse(
-            records=[each for each in state.records if not pki.has_expired(each, self._time())],
-            issuers=pki.issuer_names(state),
-            generation=state.generations[-1].number,
+            records=ledger.records.values(),
+            issuers=pki.issuer_names(ledger.cas),
+            generation=ledger.cas.generations[-1].number,
+            unlisted=sorted(ledger.unlisted),
+            has_previous_version_ca=pki.has_previous_version_ca(ledger.cas),
         )
 
     async def _revoke(self, _caller: str, request: pb.RevokeRequest) -> pb.RevokeResponse:
-        def revoke(state: pb.State) -> pb.State:
-            if unknown := set(request.serials) - {each.serial for each in state.records}:
-                raise PkiError(f"no certificate has the serial number {min(unknown)}")
-            revoked = [pb.Record(serial=each, is_revoked=True) for each in request.serials]
-            return pki.with_records(state, *revoked)
-
-        await self._sync.with_all()
-        await self._keeper.change(revoke)
+        ledger = self._ledger
+        sync = self._sync
+        is_current = await sync.confirm()
+        if any(each not in ledger.records for each in request.serials):
+            await sync.with_all(is_current=is_current)
+        if unknown := [each for each in request.serials if each not in ledger.records]:
+            raise PkiError(f"no certificate has the serial number {min(unknown)}")
+        ledger.revoke(request.serials)
         self._log.info("revoked certificates", serials=list(request.serials))
-        responses = await self._sync.with_all()
-        return pb.RevokeResponse(
-            unconfirmed=[self._name_of(id_) for id_, each in responses.items() if each is None]
-        )
 
-    def _name_of(self, member: int) -> str:
-        known = self._membership.members.get(member)
-        return f"{member:x}" if known is None else display_name(known)
+        async def spread() -> list[int]:
+            with suppress(PkiError):
+                await self._keeper.commit()
+            responses = await sync.with_all(is_current=is_current)
+            failed = [self._membership.local_id] if self._keeper.error else []
+            return failed + [id_ for id_, each in responses.items() if each is None]
+
+        # A caller that has revoked its own certificate is disconnected, which cancels its call.
+        return pb.RevokeResponse(unconfirmed=map(sync.name_of, await asyncio.shield(spread())))
 
     async def _rotate(self, _caller: str, request: pb.RotateRequest) -> pb.RotateResponse:
-        def begin(state: pb.State) -> pb.State:
-            is_next = request.generation == state.generations[-1].number + 1
-            is_rotating = len(pki.trusted(state, "client")) > 1
-            is_due = is_next and not is_rotating
-            return pki.with_new_generation(state, self._time()) if is_due else state
-
-        await self._sync.with_all()
-        await self._keeper.change(begin)
-        confirmed = self._keeper.state.generations
-        responses = await self._sync.with_all()
-        obstacles: list[str] = []
-
-        def finish(state: pb.State) -> pb.State:
-            if len(pki.trusted(state, "client")) == 1:
-                return state
-            obstacles.extend(self._obstacles(state, responses))
-            if list(state.generations) != list(confirmed):
-                obstacles.append("another member has changed the CAs at the same time")
-            # Safety: a member or client that still depends on a retired CA is locked out.
-            return state if obstacles else pki.with_previous_retired(state)
-
-        await self._keeper.change(finish)
-        if not obstacles:
-            await self._sync.with_all()
-        return pb.RotateResponse(obstacles=obstacles)
-
-    def _obstacles(
-        self, state: pb.State, responses: dict[int, pb.SyncResponse | None]
-    ) -> Iterator[str]:
-        """Yields what still depends on the previous CAs, with a remedy."""
-        local = self._membership.local_id
-        # Safety: without a leader, this member's list of members may be out of date.
-        if not self._node.replica.leader:
-            yield "the cluster has no leader: start its members"
-        responses = {**responses, local: pb.SyncResponse(outdated_clients=self._outdated_clients())}
-        for member in self._membership.members:
-            name = self._name_of(member)
-            if (response := responses.get(member)) is None:
-                yield (
-                    f"the member {name} has not confirmed the new CAs: start it. If it is lost, or "
-                    "was not set up by `rusd join`, remove it"
-                )
-                continue
-            for user in response.outdated_clients:
-                yield (
-                    f"{user or 'a client'} is connected to {name} through the previous CA: give it "
-                    "a new certificate if it has none, and restart it"
-                )
-        signing = pki.issuer_names(state)[-1]
-        valid = [each for each in state.records if pki.is_valid(each, self._time())]
-        renewed = {x.user for x in valid if x.kind == pb.Record.USER and x.issuer == signing}
-        for record in valid:
-            if record.issuer == signing:
-                continue
-            revoke = f"`rusd cert revoke {record.serial[: pki.SHORT_SERIAL_DIGITS]}`"
-            if record.kind == pb.Record.INVITATION:
-                yield f"a token is still open: use it, or run {revoke}"
-            elif record.kind == pb.Record.USER and record.user not in renewed:
-                is_kubernetes = record.user == pki.KUBERNETES_USER
-                issue = "kubeadm" if is_kubernetes else f"issue {quote_word(record.user)}"
-                yield (
-                    f"{record.user} has no certificate from the new CA: run `rusd cert {issue}` "
-                    f"and install its files, or run {revoke}"
-                )
+        async with self._rotation_lock:
+            return pb.RotateResponse(obstacles=await self._rotation.advance(request.generation))
 
 
 def _parse_public_key(pem: str) -> ec.EllipticCurvePublicKey:

@@ -52,7 +52,7 @@ class SharedTrustFollower:
                 balancers = [parse_url(each).host for each in setting_items(state, "endpoints")]
                 hosts = (*setting_items(state, _HOSTS), *balancers)
                 self._keeper.shared = SharedTrust(hosts, state.settings.get("client-ca").encode())
-                await self._keeper.change()
+                await self._keeper.commit(renews=True)
         except (OSError, PkiError, TimedOutError):
             # The keeper reports an unusable directory, and keeps trying to write it.
             pass

@@ -1,0 +1,146 @@
+"""Ends a credential with its machine or its user: rules 4 and 5 of `rusd.pki.ledger`."""
+
+from collections.abc import Callable, Iterator
+
+from rusd.extensions.pki.keeper import StateKeeper
+from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity, display_name
+from rusd.pb import pki_pb2 as pb
+from rusd.pb.rpc_pb2 import Member
+from rusd.server.extension import ReplicatedState
+
+
+class HolderTracker:
+    """Keeps the ledger in line with the members and the users."""
+
+    def __init__(
+        self,
+        keeper: StateKeeper,
+        state: ReplicatedState,
+        peer_url: str,
+        has_caught_up: Callable[[], bool],
+        on_revoked: Callable[[], None],
+    ) -> None:
+        """`peer_url` is this member's. `on_revoked` is called while an entry is applied, and must
+        schedule a `StateKeeper.commit`.
+        """
+        self._keeper = keeper
+        self._ledger = keeper.ledger
+        self._membership = state.membership
+        self._auth_store = state.auth_store
+        self._has_caught_up = has_caught_up
+        self._on_revoked = on_revoked
+        state.membership.on_retired.append(self._revoke_member)
+        state.auth_store.on_user_deleted.append(self._revoke_user)
+        # After a restore at another address, only the machine itself knows which member it is.
+        keeper.place = pb.Place(member_id=state.membership.local_id, peer_url=peer_url)
+        for record in self._machine_records():
+            if record.key in keeper.own_keys:
+                self._move(record, state.membership.local_id, peer_url)
+        self._find_unlisted(is_complete=False)
+
+    def follow(self) -> None:
+        """Updates the machines' places, and finds the unlisted ones. The members must be current,
+        and the ledger must have been exchanged with them.
+        """
+        for record in self._machine_records():
+            if (member := self._member_at(record.place)) is not None:
+                is_there = record.place.peer_url in member.peerURLs
+                self._move(
+                    record, member.ID, record.place.peer_url if is_there else member.peerURLs[0]
+                )
+        self._find_unlisted(is_complete=not self._without_records(flagged=False))
+
+    def findings(self) -> Iterator[Finding]:
+        """Reports what a former machine could still use."""
+        ledger = self._ledger
+        machines = ledger.machine_records.values()
+        has_former = ledger.unlisted or any(x.is_revoked and x.file == "peer" for x in machines)
+        for member in self._without_records(flagged=True) if has_former else ():
+            yield Finding(
+                DoctorCheck.CERTIFICATES,
+                Severity.WARNING,
+                f"{display_name(member)} runs with flags, so it still admits former machines",
+                "Replace it with a machine from `rusd join`",
+            )
+        if has_former and any(
+            not (each.key or each.is_revoked) and each.kind in (pb.Record.USER, pb.Record.MEMBER)
+            for each in ledger.records.values()
+        ):
+            yield Finding(
+                DoctorCheck.CERTIFICATES,
+                Severity.WARNING,
+                "a former machine could forge the certificates that version 0.4.0 has issued, "
+                "because their keys are not recorded",
+                "Run `rusd cert rotate-ca`",
+            )
+
+    def _machine_records(self) -> list[pb.Record]:
+        return [each for each in self._ledger.machine_records.values() if not each.is_revoked]
+
+    def _without_records(self, *, flagged: bool) -> list[Member]:
+        """Returns the members without a machine's records that are from `rusd cert member`, or
+        else the others.
+        """
+        placed = {each.place.member_id for each in self._machine_records()}
+        members = [each for each in self._membership.members.values() if each.ID not in placed]
+        records = self._ledger.records.values() if members else ()
+        names = {each.holder for each in records if each.kind == pb.Record.MEMBER}
+        return [each for each in members if (each.name in names) == flagged]
+
+    def _member_at(self, place: pb.Place) -> Member | None:
+        members = self._membership.members
+        by_url = (each for each in members.values() if place.peer_url in each.peerURLs)
+        return members.get(place.member_id) or next(by_url, None)
+
+    def _move(self, record: pb.Record, member_id: int, peer_url: str) -> None:
+        old = record.place
+        if (old.member_id, old.peer_url) != (member_id, peer_url):
+            place = pb.Place(version=old.version + 1, member_id=member_id, peer_url=peer_url)
+            self._ledger.add(pb.Record(serial=record.serial, place=place))
+
+    def _find_unlisted(self, *, is_complete: bool) -> None:
+        """Unless each member's machine is known (`is_complete`), a machine without a place may be
+        one of them. Only one whose ID was removed is unlisted then.
+        """
+        membership = self._membership
+        expected = {url for x in membership.awaiting_replacement.values() for url in x.peerURLs}
+        expected.update(url for x in membership.resolution.superseded for url in x.peer_urls)
+        unlisted = frozenset(
+            each.serial
+            for each in self._machine_records()
+            if (is_complete or each.place.member_id in membership.removed)
+            and self._member_at(each.place) is None
+            and each.place.peer_url not in expected
+            and each.key not in self._keeper.own_keys
+        )
+        if unlisted != self._ledger.unlisted:
+            self._ledger.unlisted = unlisted
+            self._keeper.on_trust_change()
+
+    def _revoke_member(self, member: Member) -> None:
+        # Safety: a replayed removal must not revoke a successor with the same address or name.
+        is_new = self._has_caught_up()
+
+        def is_held(record: pb.Record) -> bool:
+            if record.kind == pb.Record.MEMBER:
+                return is_new and record.holder == member.name
+            place = record.place
+            return place.member_id == member.ID or (is_new and place.peer_url in member.peerURLs)
+
+        self._revoke(is_held)
+
+    def _revoke_user(self, name: str) -> None:
+        # Safety: a replayed deletion must not revoke a later user of that name. Otherwise the
+        # revision is ignored, because a restore may have taken it back.
+        self._revoke(
+            lambda record: (
+                (record.kind, record.user) == (pb.Record.USER, name)
+                and (self._has_caught_up() or record.auth_revision <= self._auth_store.revision)
+            )
+        )
+
+    def _revoke(self, is_held: Callable[[pb.Record], bool]) -> None:
+        self._ledger.revoke(
+            [each.serial for each in self._ledger.records.values() if is_held(each)]
+        )
+        self._on_revoked()
