@@ -1,7 +1,6 @@
 """The `member` commands: list, add, remove, update and promote."""
 
 import sys
-from pathlib import Path
 
 import click
 
@@ -138,16 +137,6 @@ def remove(session: CommandSession, args: tuple[str, ...]) -> None:
     session.printer.print_response(
         response, lambda: _format_change(target_id, "removed from", response.header)
     )
-    if cacert := session.settings.cacert:
-        # Imported here because other member commands do not need it.
-        from rusd.pki.state import is_from_init
-
-        if is_from_init(Path(cacert).read_bytes()):
-            rotate = session.suggest("rusd cert rotate-ca")
-            click.echo(
-                f"Its machine has the CAs' keys. Unless you erase its disk, run `{rotate}`.",
-                err=True,
-            )
 
 
 @command(

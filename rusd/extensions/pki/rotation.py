@@ -75,11 +75,11 @@ class Rotation:
         for member, response in responses.items():
             ahead_s = response.time - self._keeper.time() if response and response.time else 0
             if abs(ahead_s) > _MAX_CLOCK_DIFFERENCE_S:
+                other, own = map(self._sync.name_of, (member, self._membership.local_id))
                 raise PkiError(
-                    f"the clock of {self._sync.name_of(member)} is {format_time_span(abs(ahead_s))} "
-                    f"{'ahead of' if ahead_s > 0 else 'behind'} that of "
-                    f"{self._sync.name_of(self._membership.local_id)}, so the CAs were left as "
-                    "they are. Correct the wrong clock, and repeat this command"
+                    f"the clock of {other} is {format_time_span(abs(ahead_s))} "
+                    f"{'ahead of' if ahead_s > 0 else 'behind'} that of {own}, so the CAs were "
+                    "left as they are. Correct the wrong clock, and repeat this command"
                 )
 
     def _members(self, responses: Responses, phase: int) -> Iterator[str]:

@@ -62,7 +62,7 @@ class PkiService:
         has_foreign_ca: Callable[[str], bool],
         log: Logger,
     ) -> None:
-        """`has_foreign_ca` returns whether an operator's CA has verified the client at an address."""
+        """`has_foreign_ca` returns whether the client at an address is from an operator's CA."""
         self._url = config.advertise_client_urls[0].text
         self._keeper = keeper
         self._ledger = keeper.ledger
@@ -230,9 +230,8 @@ class PkiService:
         attempt = hashlib.sha256(request.attempt).hexdigest()
 
         def find_invitation() -> pb.Record:
-            record = next(
-                (x for x in self._ledger.records.values() if x.user == caller), pb.Record()
-            )
+            named = (each for each in self._ledger.records.values() if each.user == caller)
+            record = next(named, pb.Record())
             # Safety: only the inviting member redeems a token, or two members could each do so.
             if record.kind != pb.Record.INVITATION or record.holder != self._url:
                 raise PkiError("this member knows no such token, or it has expired")

@@ -27,7 +27,7 @@ from rusd.pki.authority import CertificateAuthority, Credential
 from rusd.pki.directory import PkiDirectory
 from rusd.pki.token import parse_token
 from tests.support.cluster.setup import TIMEOUT_S, Machine, machines
-from tests.support.members import rusd_command, wait_for
+from tests.support.members import wait_for
 from tests.support.requirements import require_program
 
 pytestmark = pytest.mark.extensions
@@ -230,8 +230,7 @@ def other(tmp_path: Path) -> Iterator[Machine]:
 def remove(member: Machine, machine: Machine) -> None:
     rows = member.rusd("ctl", "member", "list").splitlines()
     (member_id,) = [row.split(",")[0] for row in rows if machine.peer_url in row]
-    output = member.run("sh", "-c", '"$0" ctl member remove $1 2>&1', *rusd_command(), member_id)
-    assert "rusd cert rotate-ca" in output
+    member.rusd("ctl", "member", "remove", member_id)
 
 
 def test_repeated_commands_change_nothing(member: Machine, other: Machine) -> None:
@@ -246,10 +245,12 @@ def test_repeated_commands_change_nothing(member: Machine, other: Machine) -> No
     (other.home / ".config").write_text("")
     assert "Not a directory" in other.rusd("init", *other.options, code=1)
     (other.home / ".config").unlink()
-    keys = {x: y for x, y in files_below(other.pki).items() if x.name != "machine.json"}
+    keys = {x: y for x, y in files_below(other.pki).items() if x.suffix != ".json"}
+    cas = PkiDirectory(other.pki).load().generations
     assert "belongs to another cluster" in other.rusd("join", token, *other.options, code=1)
     other.init()
     assert keys.items() <= files_below(other.pki).items()
+    assert PkiDirectory(other.pki).load().generations == cas
     other.kill()
     (other.home / "rusd" / "rusd.yaml").unlink()
     assert "keys of an existing cluster" in other.rusd("init", *other.options, code=1)

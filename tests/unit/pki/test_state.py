@@ -85,12 +85,15 @@ def test_concurrent_rotations_agree_on_one_signer() -> None:
     assert len(pki.issuer_names(pki.merge(*ends))) == 1
 
 
-def test_revocation_survives_a_clock_that_is_ahead() -> None:
+def test_records_survive_a_clock_that_is_ahead(tmp_path: Path) -> None:
     state = pki.create_state(YEAR_S)
     revoked, unrevoked = new_record(state), new_record(state)
     revoked.is_revoked = True
-    state = pki.with_records(state, revoked, unrevoked)
-    assert list(pki.without_expired(state, time.time() + 900 * pki.DAY_S).records) == [revoked]
+    set_up(tmp_path, pki.with_records(state, revoked, unrevoked))
+    ahead = PkiDirectory(tmp_path, lambda: time.time() + 900 * pki.DAY_S)
+    records = ahead.refresh(ahead.load(), "m1", []).records
+    assert revoked in records
+    assert unrevoked in records
 
 
 @pytest.mark.parametrize("port", ["client", "peer"])
@@ -121,7 +124,7 @@ def test_certificates_are_renewed_with_their_keys_and_names(
     later.refresh(directory.load(), "m1", [])
     after = contents(tmp_path)
     changed = {name for name in after if after[name] != before[name]}
-    renewed = {"server.crt", "peer.crt", "root.crt", "authority.json"}
+    renewed = {"server.crt", "peer.crt", "root.crt"}
     assert changed == (renewed if is_renewed else set())
     names = pki.decode(after["server.crt"].decode()).extensions
     assert "10.0.0.11" in str(names.get_extension_for_class(x509.SubjectAlternativeName))
@@ -131,7 +134,7 @@ def test_revoked_root_certificate_is_replaced_with_another_key(tmp_path: Path) -
     directory = set_up(tmp_path, pki.create_state(YEAR_S))
     key = (tmp_path / "root.key").read_bytes()
     state = directory.load()
-    (record,) = state.records
+    (record,) = [each for each in state.records if each.file == "root"]
     set_up(tmp_path, pki.with_records(state, pb.Record(serial=record.serial, is_revoked=True)))
     assert (tmp_path / "root.key").read_bytes() != key
     crl = x509.load_pem_x509_crl((tmp_path / "client.crl").read_bytes())

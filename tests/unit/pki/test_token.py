@@ -13,8 +13,8 @@ import pytest
 
 from rusd.config.url import parse_url
 from rusd.pki.authority import CertificateAuthority, Credential
-from rusd.pki.state import PkiError
-from rusd.pki.token import Token, fetch_anchor, format_token, key_digest, parse_token, verify_server
+from rusd.pki.state import PkiError, key_digest
+from rusd.pki.token import Token, fetch_anchor, format_token, parse_token, verify_server
 
 CA = CertificateAuthority.create("cluster")
 INVITATION = CA.issue("invitation:1", server=False)
