@@ -112,10 +112,9 @@ def merge(one: pb.State, other: pb.State) -> pb.State:
             peer=kept.peer,
             phase=max(known.phase, generation.phase),
         )
+    ordered = sorted(generations.values(), key=lambda x: (x.number, x.phase, x.client.certificate))
     merged = pb.State(
-        generations=sorted(
-            generations.values(), key=lambda x: (x.number, x.phase, x.client.certificate)
-        ),
+        generations=ordered,
         member_lifetime_s=max(one.member_lifetime_s, other.member_lifetime_s),
         requires_records=one.requires_records or other.requires_records,
     )
