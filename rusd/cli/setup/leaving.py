@@ -71,6 +71,7 @@ def _remove(machine: Machine, survey: Survey) -> None:
         listing = _call(
             machine, members, methods.MEMBER_LIST, rpc.MemberListRequest(linearizable=True)
         )
+        # Safety: the member that has replied may only lag behind this one's addition.
         if sorted(x.ID for x in listing.members) != sorted(x.ID for x in members):
             raise _RetryError("the members are changing: wait until `rusd status` is steady")
         return
