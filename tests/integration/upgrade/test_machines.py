@@ -12,7 +12,9 @@ from threading import Event
 import pytest
 
 from rusd.client import Client
+from rusd.client.connection import SingleConnection
 from rusd.client.errors import OutcomeUnknownError
+from rusd.client.options import Options
 from rusd.pki.directory import PkiDirectory
 from tests.support.cluster.setup import TIMEOUT_S, Machine, machines
 from tests.support.members import wait_for
@@ -45,6 +47,9 @@ def test_cluster_from_init_of_the_previous_release_upgrades_under_load(tmp_path:
         m1.rusd("cert", "issue", "shop", "--prefix=/shop/")
         files = (m1.home / name for name in ("rusd-ca.crt", "shop.crt", "shop.key"))
         options = dict(zip(("cacert", "cert", "key"), files, strict=True))
+        m1.rusd("context", "export", tmp_path / "exported.json")
+        laptop = Machine(tmp_path / "laptop")
+        laptop.rusd("context", "import", tmp_path / "exported.json", "--name=prod")
         done = Event()
 
         def write() -> list[str]:
@@ -84,6 +89,12 @@ def test_cluster_from_init_of_the_previous_release_upgrades_under_load(tmp_path:
                 lambda: "db.example.test" in PkiDirectory(m4.pki).hosts(), TIMEOUT_S, "the name"
             )
             m2.rusd("config", "set", "quota-backend-bytes", "4294967296")
+            # Only recorded keys are admitted now, and the previous version's clients have records.
+            wait_for(lambda: PkiDirectory(m2.pki).load().requires_records, TIMEOUT_S, "records")
+            laptop.rusd("ctl", "--context=prod", "get", "a")
+            cacert, cert, key = PkiDirectory(m3.pki).root_credentials()
+            with pytest.raises(ConnectionError):
+                SingleConnection(Options((m2.url,), cacert=cacert, cert=cert, key=key))
 
             m3.use_source(None)
             m3.local("reset", "--yes", "--erase-data")
