@@ -47,10 +47,10 @@ class PkiExtension(Extension):
     ) -> None:
         super().__init__(config, log)
         self._keeper = StateKeeper(config, environment, log)
-        self._ledger = self._keeper.ledger
+        self.ledger = self._keeper.ledger
         self._environment = environment
         self._expiry = IssuedExpiry(
-            self._ledger, environment.time, lambda: (x.leaf for x in self._tls.client_connections())
+            self.ledger, environment.time, lambda: (x.leaf for x in self._tls.client_connections())
         )
         self._tasks = BackgroundTasks()
         self._tls = TlsEndpoints()
@@ -59,16 +59,16 @@ class PkiExtension(Extension):
         self._has_caught_up = False
         self._poll_task = PeriodicTask(_POLL_INTERVAL_S, self._poll)
         # Renewal begins before the member is open, because it may wait for its peers for long.
-        interval_s = min(_MAX_RENEWAL_INTERVAL_S, self._ledger.cas.member_lifetime_s / 10)
+        interval_s = min(_MAX_RENEWAL_INTERVAL_S, self.ledger.cas.member_lifetime_s / 10)
         self._renewal_task = PeriodicTask(interval_s, self._renew)
         self._renewal_task.start()
 
     def observe_tls(self, tls: TlsEndpoints) -> None:
         self._tls = tls
         if tls.clients is not None:
-            tls.clients.verifier.connections.key_rule = partial(self._ledger.status, port="client")
+            tls.clients.verifier.connections.key_rule = partial(self.ledger.status, port="client")
         if tls.dialer is not None:
-            tls.dialer.verifier.connections.key_rule = partial(self._ledger.status, port="peer")
+            tls.dialer.verifier.connections.key_rule = partial(self.ledger.status, port="peer")
         if tls.expiry is not None:
             tls.expiry.issued = self._expiry.expiry_times
 
@@ -103,7 +103,7 @@ class PkiExtension(Extension):
         await self._poll()
 
     def findings(self) -> Iterator[Finding]:
-        state = self._ledger.cas
+        state = self.ledger.cas
         problems = []
         if self._keeper.error:
             problems.append((self._keeper.error, "Correct that; the member keeps trying"))
@@ -151,7 +151,7 @@ class PkiExtension(Extension):
         # A member that has just connected may have missed a change, or may bring one.
         members = [(x, peers.active_since(id_)) for id_, x in membership.members.items()]
         leader = self._node.replica.leader
-        inputs = members, membership.resolution, leader, level, self._ledger.version
+        inputs = members, membership.resolution, leader, level, self.ledger.version
         now = self._environment.now()
         if inputs == self._synced_for and now - self._synced_at < _SYNC_INTERVAL_S:
             return
@@ -161,9 +161,9 @@ class PkiExtension(Extension):
         responses = await self._sync.with_all(is_current=is_current)
         if is_current:
             self._holders.follow()
-            if level >= _RECORDS_LEVEL and not self._ledger.cas.requires_records:
-                cas = self._ledger.cas.generations
-                self._ledger.merge(pb.State(generations=cas, requires_records=True))
+            if level >= _RECORDS_LEVEL and not self.ledger.cas.requires_records:
+                cas = self.ledger.cas.generations
+                self.ledger.merge(pb.State(generations=cas, requires_records=True))
         await self._commit()
         if leader and (not is_current or any(x and x.is_partial for x in responses.values())):
             self._synced_for = None
@@ -176,10 +176,10 @@ class PkiExtension(Extension):
 
     def _has_foreign_ca(self, remote: str) -> bool:
         connections = self._tls.client_connections()
-        return any(x.remote == remote and not self._ledger.is_own(x.ca) for x in connections)
+        return any(x.remote == remote and not self.ledger.is_own(x.ca) for x in connections)
 
     def _outdated_clients(self) -> list[str]:
-        trusted = pki.trusted(self._ledger.cas, "client")
+        trusted = pki.trusted(self.ledger.cas, "client")
         previous = {pki.decode(each.certificate) for each in trusted[:-1]}
         connections = self._tls.client_connections() if previous else ()
         return sorted({common_name(each.leaf) for each in connections if each.ca in previous})
