@@ -27,9 +27,9 @@ Responses = dict[int, pb.SyncResponse | None]
 """By member ID, the last response of a round; None unless the member has stored what it got."""
 
 _SYNC: Final = PeerRpc(PeerMethod.PKI_SYNC, pb.SyncRequest, pb.SyncResponse)
-_CONFIRM_TIMEOUT_S: Final = 2.0
+_CONFIRM_TIMEOUT_S: Final = 3.0
 _CALL_TIMEOUT_S: Final = 2.0
-_EXCHANGE_TIMEOUT_S: Final = 5.0
+_EXCHANGE_TIMEOUT_S: Final = 6.0
 """The callee of an exchange confirms a read, and may write all its records."""
 _BUCKETS_PER_CALL: Final = 8
 """With the most records that two CAs may have, these fill half of a peer RPC."""
@@ -85,7 +85,7 @@ class LedgerSync:
     async def share(self) -> Responses:
         """Stores a grant here and on a quorum. Raises PkiError and RetryLaterError."""
         await self._keeper.commit()
-        responses = await self.with_all(is_current=await self.confirm())
+        responses = await self.with_all(is_current=await self._read())
         # A member that runs with flags keeps no records.
         machines = {each.place.member_id for each in self._ledger.machine_records.values()}
         voters = [each.ID for each in self._membership.voters if each.ID in machines]
