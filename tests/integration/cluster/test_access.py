@@ -140,8 +140,9 @@ def test_credentials_end_with_their_holders(tmp_path: Path) -> None:
         laptop.rusd("invite", "--context=prod", "--valid-for=1s")
         disk = shutil.copytree(m1.pki, tmp_path / "disk")
         obstacles = m1.rusd("cert", "rotate-ca", "--wait=0s", code=1)
-        (serial,) = re.findall(r"exported context bob.json .* revoke (\w+)", obstacles)
-        m1.rusd("cert", "revoke", serial)
+        named = re.search(r"exported context bob.json .* revoke .*?([0-9a-f]{12})", obstacles)
+        assert named, obstacles
+        m1.rusd("cert", "revoke", named[1])
         laptop.rusd("ctl", "--context=prod", "get", "a", "--command-timeout=1s", code=1)
         m1.rusd("cert", "revoke", "alice")
         m1.rusd("cert", "rotate-ca", "--wait=1m")
