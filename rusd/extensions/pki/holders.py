@@ -43,7 +43,10 @@ class HolderTracker:
         and the ledger must have been exchanged with them.
         """
         for record in self._machine_records():
-            if (member := self._member_at(record.place)) is not None:
+            # A machine that was restored from an image has missed its own later places.
+            is_own = record.key in self._keeper.own_keys
+            member = self._member_at(self._keeper.place if is_own else record.place)
+            if member is not None:
                 is_there = record.place.peer_url in member.peerURLs
                 self._move(
                     record, member.ID, record.place.peer_url if is_there else member.peerURLs[0]
