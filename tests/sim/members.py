@@ -363,6 +363,17 @@ class SimulatedMember:
                 machine, self.network, self.feature_level, self.settings, self._on_quarantine
             )
             hooks = StartupHooks(on_wait=waiting)
+            self.extensions = create_extensions(
+                config,
+                log,
+                audit=[self.audit_writer],
+                archive=[
+                    lambda *_: StoreConnection(self.network.store, machine),
+                    self.settings.archive,
+                ],
+                standby=[self.settings.seeding],
+                pki=[environment],
+            )
             self.member = member = await Member.open(
                 config,
                 log,
@@ -371,17 +382,7 @@ class SimulatedMember:
                 environment=environment,
                 hooks=hooks,
                 restart=restart,
-                extensions=create_extensions(
-                    config,
-                    log,
-                    audit=[self.audit_writer],
-                    archive=[
-                        lambda *_: StoreConnection(self.network.store, machine),
-                        self.settings.archive,
-                    ],
-                    standby=[self.settings.seeding],
-                    pki=[environment],
-                ),
+                extensions=self.extensions,
             )
             self.startup_wait = None
             if self.settings.read_s:

@@ -23,6 +23,8 @@ from rusd.peers.limits import PeerLimits
 from rusd.peers.protocol import (
     BULK_MESSAGE_KINDS,
     CERTIFIED_NON_MEMBER,
+    STRANGER,
+    STRANGER_METHODS,
     PeerMethod,
     decode_message,
     encode_message,
@@ -31,6 +33,7 @@ from rusd.peers.stats import PeerStats
 from rusd.raft.message import Message, MessageKind
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.runtime.log import Logger
+from rusd.tls.key_status import KeyStatus
 from tests.sim.archive import SimulatedObjectStore
 from tests.sim.channels import SimulatedCall
 from tests.sim.gray_links import GrayConnection, GrayFault
@@ -120,6 +123,10 @@ class SimulatedNetwork:
             self.world.counts["blocked by partitions"] += 1
             return False
         return True
+
+    def key_status(self, _judge: Machine, _peer: Machine, /) -> KeyStatus:
+        """Returns what one process makes of the key in another's peer certificate."""
+        return KeyStatus.ADMITTED
 
     def _handshake(self, one: SimulatedPeerTransport, other: SimulatedPeerTransport) -> bool:
         """Returns whether two processes are connected, performing the handshake if necessary.
@@ -282,7 +289,12 @@ class SimulatedNetwork:
                 if handler is None or (not sender and method not in callee.public_methods):
                     raise PeerCallError("there is no such method")
                 is_certified = method == PeerMethod.REJOIN and self.certifies_rejoins
-                result = await handler(CERTIFIED_NON_MEMBER if is_certified else sender, body)
+                seen_as = CERTIFIED_NON_MEMBER if is_certified else sender
+                if not sender and self.key_status(callee.machine, caller).value:
+                    if method not in STRANGER_METHODS:
+                        raise PeerCallError("there is no such method")
+                    seen_as = STRANGER
+                result = await handler(seen_as, body)
             except PeerCallError as error:
                 result = error
             except Exception as error:
@@ -322,6 +334,9 @@ class SimulatedNetwork:
             member = self.member_id_by_url.get(url.rstrip("/"))
             if member in self.members and url not in self.undialable_urls:
                 if self.can_reach(machine, self.members[member].machine):
+                    status = self.key_status(machine, self.members[member].machine)
+                    if status not in (KeyStatus.ADMITTED, KeyStatus.UNLISTED):
+                        raise PeerUnreachableError(f"{url}: {status.value}")
                     dial_s = 2 * _DIAL_ROUND_TRIPS * self._delay_to_member_s(machine, member)
                     if dial_s:
                         await asyncio.sleep(dial_s)
@@ -413,7 +428,9 @@ class SimulatedPeerTransport(CoroutineCalls):
 
     def admits(self, peer: SimulatedPeerTransport) -> bool:
         has_certificate = bool(peer.own_urls) and is_secure(peer.own_urls)
-        return self.keys.grants(Privilege.REPLICATE, Evidence(peer.keys.own_key, has_certificate))
+        is_stranger = bool(self.network.key_status(self.machine, peer.machine).value)
+        evidence = Evidence(peer.keys.own_key, has_certificate, is_stranger=is_stranger)
+        return self.keys.grants(Privilege.REPLICATE, evidence)
 
     def notify_removed(self, member: int) -> None:
         self.machine.post(self._on_removed, member)

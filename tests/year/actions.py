@@ -186,6 +186,14 @@ def revoke(year, site, *words):
             each.works.change(False, is_certain=outcome.ok)
 
 
+def delete_user(year, site, *_):
+    user = year.rng.choice(_USERS)
+    outcome = year.rusd(site, "ctl", "user", "delete", user, "--command-timeout=5s")
+    for each in year.model.credentials:
+        if each.user == user:
+            each.works.change(False, is_certain=outcome.ok)
+
+
 def rotate(year, site, *_):
     outcome = year.rusd(site, "cert", "rotate-ca", "--wait=1s")
     year.model.record_rotation(is_complete=outcome.ok)
@@ -305,7 +313,7 @@ def _former_member(year, site):
 
 
 def _right_clocks(year, _site):
-    """A CA or a client's certificate is still dated by a single clock."""
+    """A client's certificate is dated by a single clock."""
     return not year.has_wrong_clock
 
 
@@ -371,7 +379,8 @@ ACTIONS = {
     "config unset": Action(unset_setting, 1),
     "cert issue": Action(issue, 3, is_allowed=_right_clocks),
     "cert revoke": Action(revoke, 2),
-    "cert rotate-ca": Action(rotate, 2, is_allowed=_right_clocks),
+    "cert rotate-ca": Action(rotate, 3),
+    "ctl user delete": Action(delete_user, 1),
     "a write": Action(write, 1),
     "a restart": Action(restart, 2, _anywhere),
     "a kill": Action(kill, 3),

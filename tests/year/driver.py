@@ -59,7 +59,9 @@ class Outcome(NamedTuple):
 
 
 class Driver(Protocol):
-    """Runs commands and members. Only a simulated one has `isolate` and `set_clock_error`."""
+    """Runs commands and members. Only a simulated one has `isolate`, `set_clock_error` and
+    `admits_peer`.
+    """
 
     is_simulated: bool
     directory: Path

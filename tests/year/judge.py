@@ -3,6 +3,7 @@
 import json
 import re
 import shlex
+import shutil
 from collections import Counter
 from random import Random
 from urllib.parse import urlsplit
@@ -10,6 +11,9 @@ from urllib.parse import urlsplit
 from rusd.client import methods
 from rusd.config.machine import read_machine
 from rusd.pb import rpc_pb2 as rpc
+from rusd.pki import state as pki
+from rusd.pki.authority import Credential, generate_key
+from rusd.pki.directory import PkiDirectory
 from tests.sim.violation import ViolationError, require
 from tests.year.actions import ACTIONS, SETTINGS
 from tests.year.driver import Driver, Site
@@ -25,6 +29,16 @@ _ROUND_S = 12
 """How long the operator lets the cluster heal by itself before looking for advice."""
 _ACCEPTED_CHECKS = ("backup", "voters")
 """The operator takes no backups, and may choose an even number of voters."""
+
+
+def _forge_certificates(disk):
+    """Signs a certificate of root for each port, with the CAs' keys in a copy of `--pki-dir`."""
+    state = PkiDirectory(disk).load()
+    now = pki.decode((disk / "root.crt").read_text()).not_valid_before_utc.timestamp()
+    for port in ("client", "peer"):
+        key = generate_key()
+        leaf = pki.sign(state, port, key.public_key(), pki.ROOT_USER, 3000 * pki.DAY_S, now=now)
+        Credential(leaf, key).write(disk, f"forged-{port}")
 
 
 class Year:
@@ -56,6 +70,9 @@ class Year:
         chosen = [name for name in SETTINGS if self.rng.random() < 0.5]
         self.model = Model(founder.name, {x: self.rng.choice(SETTINGS[x][0]) for x in chosen})
         self.images = {}
+        self._disks = {}
+        """For each machine, copies of its keys from the times when it was a member."""
+        self._retired_disks = []
         self.members = []
         """The machines that the cluster listed when it last had a quorum."""
         self.voters = []
@@ -335,8 +352,40 @@ class Year:
             for each in model.credentials:
                 works = self.driver.call(site, methods.RANGE, request, each.files) is not None
                 each.works.settle(works, f"{each.directory.name} of {each.user} works at {site}")
+        self._check_retired_disks()
         model.is_rotating = False
         self.counts["seasons"] += 1
+
+    def _check_retired_disks(self):
+        """Requires that nothing on a former machine's disk opens a member, and that each member's
+        own keys open all.
+        """
+        for site in self.sites:
+            if site in self.members:
+                disk = shutil.copytree(site.pki, self.new_directory())
+                _forge_certificates(disk)
+                self._disks.setdefault(site, []).append(disk)
+            else:
+                self._retired_disks += self._disks.pop(site, ())
+        request = rpc.RangeRequest(**_ALL_KEYS, serializable=True, count_only=True)
+
+        def opens(site, disk, stem):
+            files = site.pki / "client-ca.crt", disk / f"{stem}.crt", disk / f"{stem}.key"
+            files = tuple(map(str, files))
+            return self.driver.call(site, methods.RANGE, request, files) is not None
+
+        for site in self.voters:
+            for other in self.members:
+                require(opens(site, other.pki, "root"), site, "rejects the commands of", other)
+            for disk in self._retired_disks:
+                self.counts["retired disks"] += 1
+                for stem in ("root", "server", "forged-client"):
+                    require(not opens(site, disk, stem), site, "admits the retired", disk / stem)
+        for site in self.members if self.driver.is_simulated else ():
+            for path in (
+                x / y for x in self._retired_disks for y in ("peer.crt", "forged-peer.crt")
+            ):
+                require(not self.driver.admits_peer(site, path), site, "admits the retired", path)
 
     def _check_retirement(self, site):
         """Requires that a former member that can reach a member stops, or asks for its reset."""

@@ -10,6 +10,7 @@ from rusd.cli.setup.joining import join_machine
 from rusd.cli.setup.resetting import reset_machine
 from rusd.maintenance.cluster_settings import ClusterSettings
 from rusd.membership.rules.machine import decide_for_machine, decide_unlisted_machine
+from rusd.pki.ledger import Ledger
 from tests.sim.runner import FunctionMutation, Simulation
 from tests.year.actions import ACTIONS
 from tests.year.simulated import SimulatedYear
@@ -48,6 +49,9 @@ MUTATIONS: Final = {
         "config = spec.applied_to(config, setting.value)",
         "config = spec.applied_to(config, setting.value) if self._chosen else config",
         "settings",
+    ),
+    "removal-revokes-nothing": FunctionMutation(
+        Ledger.status, "if not self.is_own(ca):", "if True:", "removals"
     ),
     "reset-erases-a-member": FunctionMutation(
         reset_machine, "if risk and not erases_data:", "if False:", "resets"

@@ -32,6 +32,7 @@ from rusd.cli.setup.host import Host
 from rusd.cli.setup.machine import Machine as MachineFiles
 from rusd.cli.setup.supervisor import Supervisor
 from rusd.client.errors import StatusError
+from rusd.extensions.pki.extension import PkiExtension
 from rusd.maintenance.diagnostics import run_checks
 from rusd.membership.probe import probe
 from rusd.pb.membership_pb2 import ProbeRequest
@@ -39,6 +40,7 @@ from rusd.peers.handshake import encode_position
 from rusd.pki.directory import PkiDirectory
 from rusd.pki.state import PkiError
 from rusd.pki.token import key_digest
+from rusd.tls.key_status import KeyStatus
 from rusd.wire.grpc import Status
 from tests.sim.archive import START_UNIX_TIME
 from tests.sim.machines import Machine
@@ -84,6 +86,13 @@ class _Member(SimulatedMember):
         self.directory.symlink_to(self.site.data)
         return config._replace(data_dir=str(self.directory), bcrypt_cost=4, **_TIMING)
 
+    def key_status(self, cert, port):
+        """Returns what the member's port makes of the key in a certificate file."""
+        trusted = certificates(self.site.pki / f"{port}-ca.crt")
+        (ledger,) = [each.ledger for each in self.extensions if isinstance(each, PkiExtension)]
+        # The cluster has no other CAs, so it does not matter which one has verified the file.
+        return ledger.status(certificates(cert)[0], trusted[0], port)
+
     def start(self, restart=None):
         self.url = self.peer_url = ""
         super().start(restart)
@@ -120,6 +129,15 @@ class _Network(SimulatedNetwork):
             now = self._driver.time_at(one.name)
             return bool(verify(theirs / "peer.crt", theirs / "peer.key", trusted, now))
         return False
+
+    def key_status(self, judge, peer):
+        member = self._driver.members[judge.name]
+        if member.machine is not judge:
+            return KeyStatus.ADMITTED  # A command checks only the signature.
+        try:
+            return member.key_status(self._driver.members[peer.name].site.pki / "peer.crt", "peer")
+        except ConnectionError:
+            return KeyStatus.UNRECORDED
 
     def _handshake(self, one, other):
         if frozenset((one, other)) not in self.connected_pairs:
@@ -378,7 +396,13 @@ class SimulatedYear(ClusterTestbed):
         host = urlsplit(member.url).hostname
         verify(pki / "server.crt", pki / "server.key", certificates(cacert), client_time, host=host)
         trusted = certificates(pki / "client-ca.crt")
-        return verify(*own, trusted, self.time_at(member.name), crl=pki / "client.crl")
+        user = verify(*own, trusted, self.time_at(member.name), crl=pki / "client.crl")
+        if reason := member.key_status(own[0], "client").value:
+            raise ConnectionError(f"tls: {reason}")
+        return user
+
+    def admits_peer(self, site, cert):
+        return not self.members[site.name].key_status(cert, "peer").value
 
     def call(self, site, method, request, files=None):
         member = self.members[site.name]
