@@ -156,12 +156,6 @@ class LocalState:
     force: Force = Force.NO
     other_voters: tuple[PeerUrls, ...] = ()
     """With `Force.SPENT`, the other members that are or may have become voters."""
-    was_forced: bool = False
-    """Whether the start that has spent the flag is known to have forced this data. A start without
-    data spends the flag too, but ignores it.
-    """
-    is_voter: bool = False
-    """Whether this member votes. One whose log has diverged does not."""
     is_standby: bool = False
     """Whether the cluster is a standby, or is finishing its promotion."""
     has_own_data: bool = False
@@ -259,7 +253,7 @@ def inspect_data_dir(
     reject_interrupted_restore(data_dir)
     check_format(data_dir, level)
     resolution = read_pending_resolution(data_dir, now)
-    force, was_forced = _read_force(config, resolution)
+    force = _read_force(config, resolution)
     if quarantine.find_interrupted_quarantine(data_dir, config.wal_dir):
         return LocalState(DataDirState.QUARANTINED, machine=machine)
     reject_mixture(data_dir, wal_directory(data_dir, config.wal_dir))
@@ -276,26 +270,26 @@ def inspect_data_dir(
             blocking = quarantine.blocking_quarantine_dir(data_dir, now)
             local = replace(local, previous_quarantine_dir=blocking)
     ends_divergence = force is Force.REQUESTED or restart.resume or resolution.resume
-    if local.data_state in USABLE and not ends_divergence and quarantine.read_divergence(data_dir):
-        local = replace(local, is_voter=False)
-    local = replace(local, force=force, was_forced=was_forced, machine=machine)
+    if local.data_state in USABLE and not ends_divergence:
+        # A corrupt mark must stop the start before anything has changed.
+        quarantine.read_divergence(data_dir)
+    local = replace(local, force=force, machine=machine)
     return replace(local, resolution=resolution, ends_divergence=ends_divergence)
 
 
-def _read_force(config: Config, resolution: Resolution) -> tuple[Force, bool]:
-    """Returns `LocalState.force` and `LocalState.was_forced`."""
+def _read_force(config: Config, resolution: Resolution) -> Force:
     if resolution.force_new_cluster:
-        return Force.REQUESTED, False
+        return Force.REQUESTED
     if not config.force_new_cluster:
-        return Force.NO, False
+        return Force.NO
     data_dir = Path(config.data_dir)
     marker = MemberFile.FORCED.read(data_dir, str.strip)
     if marker is None:
-        return Force.REQUESTED, False
-    inode, _, outcome = marker.partition(" ")
-    # Versions before 0.4.0 left the file empty.
+        return Force.REQUESTED
+    # Versions before 0.4.0 left the file empty, and 0.4.0 added a second word.
+    inode = marker.partition(" ")[0]
     is_own = inode in ("", str(MemberFile.FORCED.path(data_dir).stat().st_ino))
-    return Force.SPENT if is_own else Force.COPIED, outcome == "applied"
+    return Force.SPENT if is_own else Force.COPIED
 
 
 def fixed_bump(config: Config, resolution: Resolution) -> int | None:
@@ -305,11 +299,10 @@ def fixed_bump(config: Config, resolution: Resolution) -> int | None:
     return resolution.fixed_bump or (None if resolution.min_revision else 0)
 
 
-def record_force(data_dir: Path, *, was_forced: bool) -> None:
+def record_force(data_dir: Path) -> None:
     """Durably records that `--force-new-cluster` is spent in this directory. Raises OSError."""
     with atomic_output_file(MemberFile.FORCED.path(data_dir)) as file:
-        outcome = b"applied" if was_forced else b"ignored"
-        file.write(b"%d %s\n" % (os.fstat(file.fileno()).st_ino, outcome))
+        file.write(b"%d\n" % os.fstat(file.fileno()).st_ino)
 
 
 def read_private_key(data_dir: Path) -> bytes | None:
@@ -391,7 +384,6 @@ def _read_database(
         DataDirState.ACTIVE,
         replace(summary, trusted_keys=trusted.SerializeToString()),
         other_voters=_other_voters(membership, position.index, log) if force is Force.SPENT else (),
-        is_voter=membership.local_id in membership.conf_state.voters,
         is_standby=standby.needs_extension(role),
         saved_at=0 if pending_bump is None else pending_bump.saved_at,
         has_own_data=is_written and not role.version,

@@ -172,8 +172,7 @@ def _update_marks(config: Config, plan: StartPlan, log: Logger) -> None:
         remedy = f"{force_again_advice(config)}, and restart the member"
         log.warn("--force-new-cluster is ignored", reason="it was already applied", remedy=remedy)
     # Safety: if the flag stays, a restart must not remove the members that have joined since.
-    was_forced = not is_new and (plan.local.force is Force.REQUESTED or plan.local.was_forced)
-    record_force(data_dir, was_forced=was_forced)
+    record_force(data_dir)
 
 
 def _recover(

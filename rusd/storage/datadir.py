@@ -83,7 +83,7 @@ class MemberFile(Enum):
     CORRUPT = "CORRUPT", ""
     """The reason for corruption that a restart would not find. Any content counts."""
     FORCED = "FORCED", ""
-    """Records that --force-new-cluster is spent: its own inode number, and the outcome."""
+    """Records that --force-new-cluster is spent: its own inode number."""
     RESOLUTION = "RESOLUTION", "Delete it, and repeat `rusd conflict resolve`"
     """A decision of `rusd conflict resolve` that is not replicated yet. A protobuf, in hex."""
     QUARANTINED = "QUARANTINED", ""

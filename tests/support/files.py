@@ -38,10 +38,8 @@ def copy_consistently(directory: Path, target: Path) -> None:
 
 def _keep_forced_marker(original: Path, copy: Path) -> None:
     """The copy stands for the same disk after a crash, and the marker has its own inode number."""
-    if copy.exists():
-        inode, _, outcome = copy.read_text().partition(" ")
-        if inode == str(original.stat().st_ino):
-            copy.write_text(f"{copy.stat().st_ino} {outcome}")
+    if copy.exists() and copy.read_text().split()[:1] == [str(original.stat().st_ino)]:
+        copy.write_text(f"{copy.stat().st_ino}\n")
 
 
 def extract_fixture(archive: Path, target: Path) -> None:

@@ -34,8 +34,8 @@ from rusd.pb import membership_pb2 as pb
 from rusd.runtime.shell import quote_word
 from rusd.storage.datadir import MemberFile
 
-_LOST_VOTER_TIMEOUT_S: Final = 15.0
-"""How long a repeated `--force-new-cluster` waits for another voter before it counts as lost."""
+_LATE_VOTER_S: Final = 15.0
+"""How long a repeated `--force-new-cluster` waits for another voter before it reports that."""
 _CORRUPTION_DOC_HINT: Final = (
     "the data was left in place; replace this member: see "
     "docs/operations/disaster-recovery.md#data-corruption"
@@ -117,36 +117,24 @@ def check_forced_copy(facts: Facts) -> Refuse | None:
     )
 
 
-def decide_repeated_force(facts: Facts) -> StartupAction | None:
+def decide_repeated_force(facts: Facts) -> Wait | None:
     """Decides whether a spent `--force-new-cluster` has stayed in a unit file or is needed again.
     While no other voter responds, the member could not serve without it.
     """
     local = facts.local
     voters = [reply for reply in facts.replies if reply.urls in local.other_voters]
-    # Safety: both of two voters may have the flag, and must not each become a cluster. At most one
-    # of them was forced, because that removes all other members.
-    is_pair = local.was_forced and local.is_voter and len(local.other_voters) == 1
-    lost = (None, pb.EMPTY) if is_pair else (None,)
-    if not local.other_voters or any(reply.phase not in lost for reply in voters):
+    if not local.other_voters or any(reply.phase is not None for reply in voters):
         return None
     # A voter that has contacted this process is alive, even if this process cannot dial it.
     if any(
         urls in local.other_voters or urls not in local.summary.peers for urls in facts.contacts
     ):
         return None
-    is_overdue = facts.elapsed_s >= _LOST_VOTER_TIMEOUT_S
-    # Safety: one of two voters has every committed entry, and the other cannot serve alone. In a
-    # larger cluster, the others may be serving behind a partition, so only an operator can decide.
-    if is_pair and is_overdue:
-        return Reclassify(replace(local, force=Force.REQUESTED, other_voters=()))
-    outcome = (
-        f"It is applied again after {_LOST_VOTER_TIMEOUT_S:g} s"
-        if is_pair
-        else f"{force_again_advice(facts.config)}, but only if the others are permanently lost"
-    )
+    # Safety: a voter that is only slow to boot must not be removed, so only an operator decides.
     return Wait(
-        f"waiting for another voter, because --force-new-cluster was already applied. {outcome}",
-        needs_attention=is_overdue,
+        "waiting for another voter, because --force-new-cluster was already applied. "
+        f"{force_again_advice(facts.config)}, but only if the others are permanently lost",
+        needs_attention=facts.elapsed_s >= _LATE_VOTER_S,
     )
 
 

@@ -142,8 +142,8 @@ CORRUPT = LocalState(DataDirState.CORRUPT, DATA, "bad block")
 STALE = LocalState(DataDirState.STALE, DATA)
 SUPERSEDED = LocalState(DataDirState.SUPERSEDED, DATA)
 FORCED = replace(ACTIVE, force=Force.REQUESTED)
-SPENT = replace(ACTIVE, force=Force.SPENT, other_voters=DATA.peers, is_voter=True)
-SPENT_PAIR = replace(SPENT, other_voters=DATA.peers[:1], was_forced=True)
+SPENT = replace(ACTIVE, force=Force.SPENT, other_voters=DATA.peers)
+SPENT_PAIR = replace(SPENT, other_voters=DATA.peers[:1])
 MACHINE = MachineRecord(
     state=MachineRecord.MEMBER, cluster_id=CLUSTER_ID, own=STARTED[2], others=WITHOUT_M3
 )
@@ -836,15 +836,7 @@ DECISION_CASES = {
     "spent, the only other voter is late": DecisionCase(
         SPENT_PAIR, [unreachable_peer(1)], Wait, elapsed=14.0
     ),
-    "spent, the only other voter is lost": DecisionCase(
-        SPENT_PAIR, [unreachable_peer(1)], Reclassify
-    ),
-    "spent without effect, the only other voter is lost": DecisionCase(
-        replace(SPENT_PAIR, was_forced=False), [unreachable_peer(1)], Wait
-    ),
-    "spent, learner of a lost voter": DecisionCase(
-        replace(SPENT_PAIR, is_voter=False), [unreachable_peer(1)], Wait
-    ),
+    "spent, the only other voter is lost": DecisionCase(SPENT_PAIR, [unreachable_peer(1)], Wait),
     "standby without its extension": DecisionCase(
         replace(ACTIVE, is_standby=True), [], Refuse, ["--extensions=console"]
     ),

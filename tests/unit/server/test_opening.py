@@ -129,12 +129,13 @@ async def test_spent_flag_does_not_override_a_corruption_mark_or_a_lost_wal(tmp_
     assert not MemberFile.CORRUPT.path(tmp_path).exists()
 
 
-async def test_marker_remembers_whether_the_flag_had_an_effect(tmp_path):
-    for outcome in "ignored", "applied":
-        for _ in range(2):
-            async with running(tmp_path, FORCE):
-                assert MemberFile.FORCED.read(tmp_path, str.split)[1] == outcome
-        MemberFile.FORCED.remove(tmp_path)
+async def test_marker_of_the_previous_version_keeps_the_flag_spent(tmp_path):
+    async with running(tmp_path, FORCE) as member:
+        revision = member.keyspace.revision
+    marker = MemberFile.FORCED.path(tmp_path)
+    marker.write_text(f"{marker.stat().st_ino} applied\n")
+    async with running(tmp_path, FORCE) as member:
+        assert member.keyspace.revision == revision
 
 
 async def test_copy_of_forced_data_does_not_serve_as_if_it_were_forced(tmp_path):
@@ -167,12 +168,12 @@ def start_with_spent_flag(bed, size, forced=("m1",)):
     bed.run_with_writes(4)
     for name in bed.members:
         bed.crash(name)
-    record_force(bed.members["m1"].directory, was_forced=True)
+    record_force(bed.members["m1"].directory)
 
 
 @pytest.mark.medium
 @pytest.mark.parametrize(
-    ("size", "forced", "delay_s"), [(2, ("m1",), 10), (2, ("m1", "m2"), 0), (3, ("m1", "m2"), 60)]
+    ("size", "forced", "delay_s"), [(2, ("m1",), 60), (2, ("m1", "m2"), 0), (3, ("m1", "m2"), 60)]
 )
 def test_flag_that_stays_removes_no_member_that_starts_later(bed, size, forced, delay_s):
     start_with_spent_flag(bed, size, forced)
@@ -186,20 +187,17 @@ def test_flag_that_stays_removes_no_member_that_starts_later(bed, size, forced, 
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("is_emptied", [False, True])
-def test_one_of_two_voters_is_forced_again_by_itself(bed, is_emptied):
+def test_one_of_two_voters_reports_that_the_other_has_lost_its_data(bed):
     start_with_spent_flag(bed, 2)
-    if is_emptied:
-        bed.load_disk("m2", DiskImage({}))
-        bed.start("m2")
+    bed.load_disk("m2", DiskImage({}))
+    bed.start("m2")
     bed.start("m1")
-    bed.wait_for(lambda: bed.members["m1"].is_serving, "m1 serves")
-    assert bed.accepts_write("m1")
-    assert bed.acknowledged_keys <= set(bed.checker.copies["m1"].applied)
+    bed.wait_for(lambda: bed.logged("quorum is lost"), "m1 reports the quorum loss")
+    assert not bed.logged("forced a new cluster")
 
 
 @pytest.mark.medium
-def test_two_voters_with_the_flag_are_not_both_forced_again(bed):
+def test_two_voters_with_the_flag_are_not_forced_again(bed):
     start_with_spent_flag(bed, 2, ("m1", "m2"))
     served = []
     for name, member in bed.members.items():
@@ -207,7 +205,7 @@ def test_two_voters_with_the_flag_are_not_both_forced_again(bed):
         bed.sleep(20)
         served += [name] * member.is_serving
         bed.crash(name)
-    assert served == ["m1"]
+    assert served == []
 
 
 @pytest.mark.medium
@@ -220,8 +218,9 @@ def test_one_of_two_voters_that_has_lost_entries_is_not_forced_by_itself(bed):
 
 
 @pytest.mark.medium
-def test_one_of_three_voters_is_forced_again_once_the_operator_confirms(bed):
-    start_with_spent_flag(bed, 3)
+@pytest.mark.parametrize("size", [2, 3])
+def test_voter_is_forced_again_once_the_operator_confirms(bed, size):
+    start_with_spent_flag(bed, size)
     survivor = bed.members["m1"]
     bed.start("m1")
     bed.sleep(20)
