@@ -1,5 +1,6 @@
 """Reads a snapshot file: an etcd database, with or without the SHA-256 that a download appends."""
 
+import re
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
@@ -265,6 +266,10 @@ class BackupReader:
         """Yields the rows of the cluster's settings. Raises SchemaError for an invalid one."""
         return map(_check_setting, self.database.items(schema.SETTINGS))
 
+    def member_keys(self) -> dict[int, bytes]:
+        """Returns the public keys of the members that the cluster had. Raises SchemaError."""
+        return {_parse_member_id(id_): key for id_, key in self.database.items(schema.MEMBER_KEYS)}
+
     def auth(self) -> dict[bytes, bytes]:
         """Returns the contents of the `auth` bucket: the enabled flag and the auth revision."""
         return dict(self.database.items(schema.AUTH))
@@ -316,6 +321,12 @@ def _parse_message(kind: type[Message], bucket: bytes, key: bytes, data: bytes) 
         return kind.FromString(data)
     except DecodeError:
         raise SchemaError(f"bucket {bucket.decode()}: {key[:64]!r} cannot be read") from None
+
+
+def _parse_member_id(text: bytes) -> int:
+    if not re.fullmatch(rb"[0-9a-f]{1,16}", text):
+        raise SchemaError(f"{text[:64]!r} is not the ID of a member")
+    return int(text, 16)
 
 
 def _parse_lease(item: BucketItem) -> Lease:

@@ -25,6 +25,7 @@ from rusd.mvcc.store.metadata import (
 )
 from rusd.node.identity import MemberIdentity, initial_membership
 from rusd.node.recovery import BOOTSTRAP_SNAPSHOT, initialize_wal
+from rusd.pb.peer_pb2 import MemberKey
 from rusd.pb.rpc_pb2 import AlarmResponse
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.runtime.syscalls import private_files
@@ -32,7 +33,7 @@ from rusd.statemachine.alarms import AlarmStore
 from rusd.statemachine.epochs import epoch_row, initial_epoch
 from rusd.statemachine.feature_level import feature_level_row
 from rusd.statemachine.lessor import Lessor
-from rusd.statemachine.membership import RowChanges
+from rusd.statemachine.membership import Membership, RowChanges
 from rusd.statemachine.revision_bump import PENDING_BUMP_ROW, PendingBump, bumped_revision
 from rusd.storage import datadir
 from rusd.storage.engine import Engine
@@ -176,7 +177,7 @@ def populate_member_dir(
         if compaction is not None:
             metadata = metadata._replace(physically_compacted_revision=metadata.compacted_revision)
         for name, row in (
-            *initial_membership(identity).rows(),
+            *_restored_membership(backup, identity).rows(),
             feature_level_row(MAX_FEATURE_LEVEL),
             *state,
             *metadata.rows(),
@@ -232,6 +233,19 @@ def _restored_metadata(
         finished,
         ConsistentIndex(BOOTSTRAP_SNAPSHOT.term, BOOTSTRAP_SNAPSHOT.index),
     )
+
+
+def _restored_membership(backup: BackupReader, identity: MemberIdentity) -> Membership:
+    """Returns the new members, with the keys of the snapshot's former ones.
+
+    Safety: those may still serve, with another root password by now. A restored member believes
+    them about the conflict only if it knows their keys (`rusd.peers.keys`).
+    """
+    membership = initial_membership(identity)
+    for id_, public_key in backup.member_keys().items():
+        if id_ not in membership.members:
+            membership.keys[id_] = MemberKey(member_id=id_, public_key=public_key)
+    return membership
 
 
 def _restored_lessor(backup: BackupReader) -> Lessor:

@@ -27,6 +27,10 @@ QUOTAS: Final = b"rusdQuotas"
 """rusd's own bucket, which etcd ignores: "quota/" and a prefix -> rusd.PrefixQuota. It exists only
 if there are prefix quotas.
 """
+MEMBER_KEYS: Final = b"rusdMemberKeys"
+"""rusd's own bucket, which etcd ignores: a member's ID in hex -> its public key. It exists only
+while authentication is on.
+"""
 SETTINGS: Final = b"rusdSettings"
 """rusd's own bucket, which etcd ignores: "setting/" and a name -> rusd.Setting. It exists only if
 the cluster stores settings.

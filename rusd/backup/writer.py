@@ -83,6 +83,9 @@ def _buckets(
     yield schema.MEMBERS, _members_bucket(membership)
     removed = sorted((_member_key(member), b"removed") for member in membership.removed)
     yield schema.MEMBERS_REMOVED, removed
+    keys = [each for each in membership.keys.values() if each.member_id in membership.members]
+    if keys and get(tables.state, AUTH_ENABLED_ROW) is not None:
+        yield schema.MEMBER_KEYS, sorted((_member_key(x.member_id), x.public_key) for x in keys)
     if quotas := list(scan_prefix(tables.state, QUOTA_ROW_PREFIX)):
         yield schema.QUOTAS, quotas
     if settings := list(scan_prefix(tables.state, SETTING_ROW_PREFIX)):

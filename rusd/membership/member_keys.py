@@ -31,7 +31,8 @@ def trusted_keys(membership: Membership, level: int, *, is_auth_enabled: bool) -
         if is_joining
         else is_auth_enabled and level >= _KEYS_LEVEL,
         keys=[key for _, key in sorted(membership.keys.items())],
-        removed=sorted(membership.removed),
+        # Safety: the members that a restore has left behind must not replicate either.
+        removed=sorted(membership.removed | (membership.keys.keys() - membership.members.keys())),
     )
     for id_, member in sorted(membership.members.items()):
         if id_ not in membership.keys and id_ != membership.local_id:

@@ -1,8 +1,8 @@
 """Lets two sides of a conflict recognize each other by the root password.
 
 The problem. While keys are required, a member believes only the processes whose keys it knows. A
-restore or a second bootstrap creates a side that knows none of the other side's keys, and that
-would keep serving beside it.
+second bootstrap, or the restore of a snapshot that lacks the present members' keys, creates a side
+that knows none of the other side's keys, and that would keep serving beside it.
 
 The model. A member that gets a response from an unknown key challenges the responder to prove the
 root password's hash. Anybody can send such a challenge, and anybody can listen at a stopped

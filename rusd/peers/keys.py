@@ -196,8 +196,8 @@ class KeyRing:
     def _recognizes(self, key: MemberKey) -> bool:
         """Returns whether the holder of `key` may be believed about a conflict.
 
-        That includes the members that `--force-new-cluster` has left behind, which may still be
-        serving.
+        That includes the members that `--force-new-cluster` or a restore has left behind, which may
+        still be serving.
         """
         if key.public_key in self._recorded.values():
             return True

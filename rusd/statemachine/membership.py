@@ -179,7 +179,7 @@ class Membership:
     """
     keys: dict[int, MemberKey] = field(default_factory=dict)
     """The members' public keys, by ID. Of the removed members, it has those that await a
-    replacement, and those that `--force-new-cluster` has left behind.
+    replacement, and those that `--force-new-cluster` or a restore has left behind.
     """
     on_key_recorded: list[Callable[[], None]] = field(default_factory=list, compare=False)
     on_retired: list[Callable[[Member], None]] = field(default_factory=list, compare=False)

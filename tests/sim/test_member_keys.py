@@ -267,6 +267,18 @@ def test_restored_member_yields_to_the_quorum_with_a_password_alone(
     heal(bed)
 
 
+def test_restored_member_yields_to_the_quorum_whose_keys_its_snapshot_has(
+    bed: ScriptedTestbed,
+) -> None:
+    start_protected(bed)
+    snapshot = bed.snapshot("m1")
+    former = {member_id(bed, name) for name in ("m2", "m3")}
+    restore_alone(bed, snapshot)
+    bed.run_with_writes(8)
+    assert [serves(each) for each in bed.members.values()] == [False, True, True]
+    assert former <= set(bed.members["m1"].opened.consensus.keys.trusted.removed)
+
+
 def test_restored_member_without_credentials_stops_and_then_waits_for_them(
     bed: ScriptedTestbed,
 ) -> None:
