@@ -5,6 +5,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Final
 
 import click
@@ -468,6 +469,23 @@ def open_snapshot(path: Path) -> "Iterator[BackupReader]":
         raise CommandError(f"{path} is corrupt: {error}") from None
     except OSError as error:
         raise CommandError(str(error)) from None
+
+
+@contextmanager
+def exported_directory(data_dir: Path) -> "Iterator[tuple[Path, list[str]]]":
+    """Yields a temporary snapshot file with all that a quarantine directory or a stopped member's
+    data directory has, and a description of each loss. Raises `CommandError`.
+    """
+    from rusd.backup.salvage import salvage as write_snapshot
+
+    with TemporaryDirectory(prefix="rusd-") as scratch:
+        file = Path(scratch, "snapshot.db")
+        try:
+            # The end of the log may have been acknowledged, although it is not marked as committed.
+            report = write_snapshot(data_dir, "", file, progress_bar, include_uncommitted=True)
+        except OSError as error:
+            raise CommandError(str(error)) from None
+        yield file, report.losses
 
 
 @contextmanager

@@ -1,5 +1,6 @@
 """With --snapshot, commands print for a file what they did for the member that saved it."""
 
+import asyncio
 import json
 import os
 import random
@@ -11,8 +12,11 @@ import pytest
 from rusd.cli.ctl import ctl
 from rusd.cli.ctl.diff_format import diff_lines
 from rusd.pb.kv_pb2 import KeyValue
+from rusd.pb.rpc_pb2 import PutRequest
+from rusd.storage.quarantine import mark_corrupt, move_to_quarantine
 from tests.support.cli_runner import invoke_cli
 from tests.support.ctl_keys import check_snapshot_responses, keys_of, write_random_history
+from tests.support.inprocess_member import running
 from tests.support.members import running_member, rusd_command
 
 
@@ -152,3 +156,17 @@ def test_diff_shows_bytes_that_its_view_hides(old, new):
     assert "the bytes differ" in heading
     assert removed.partition("- ")[2] != added.partition("+ ")[2]
     assert not list(diff_lines(KeyValue(value=old), KeyValue(value=old)))
+
+
+def test_quarantined_data_is_read_like_a_snapshot_unless_it_is_incomplete(tmp_path):
+    async def write():
+        async with running(tmp_path) as member:
+            await member.request(PutRequest(key=b"k", value=b"precious"))
+
+    asyncio.run(write())
+    quarantined = move_to_quarantine(tmp_path, "", 0)
+    assert offline("get", "k", f"--snapshot={quarantined}").stdout == "k\nprecious\n"
+    mark_corrupt(quarantined, "a quorum contradicts it")
+    rejected = offline("get", "k", f"--snapshot={quarantined}")
+    assert not rejected.stdout
+    assert "rusd snapshot salvage" in rejected.stderr

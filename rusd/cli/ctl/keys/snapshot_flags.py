@@ -1,15 +1,20 @@
 """The flags with which a command reads a snapshot file instead of a cluster."""
 
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from rusd.cli.ctl.errors import bad_arguments_error
+import click
+
+from rusd.cli.ctl.errors import CommandError, bad_arguments_error
 from rusd.cli.ctl.flags import SOURCE, flag, switch
+from rusd.runtime.files import is_directory
+from rusd.runtime.shell import format_command
 
 if TYPE_CHECKING:
     from rusd.cli.ctl.keys.snapshot_source import SnapshotSource
 
 SNAPSHOT_FLAGS: Final = (
-    flag("snapshot", SOURCE, "", "Read the keys from this snapshot file of rusd or etcd."),
+    flag("snapshot", SOURCE, "", "Read the keys from this snapshot file or quarantine directory."),
     switch(
         "skip-hash-check",
         "Skip the snapshot's checksum, which a file copied from a data directory lacks.",
@@ -25,5 +30,15 @@ def snapshot_source(path: str, skip_hash_check: bool) -> "SnapshotSource | None"
         return None
     # Imported here because a plain `get` must start quickly.
     from rusd.cli.ctl.keys.snapshot_source import SnapshotSource
+    from rusd.cli.ctl.snapshot import exported_directory
 
+    if is_directory(Path(path)):
+        file, losses = click.get_current_context().with_resource(exported_directory(Path(path)))
+        # Safety: a key that is unreadable must not look deleted, for example to `restore`.
+        if losses:
+            salvage = format_command("rusd snapshot salvage", "FILE", flags={"data-dir": path})
+            raise CommandError(
+                f"{path} is incomplete, because it has lost {losses[0]}. `{salvage}` saves the rest"
+            )
+        path = str(file)
     return SnapshotSource(path, skip_hash_check=skip_hash_check)
