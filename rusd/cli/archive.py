@@ -118,7 +118,7 @@ def _read_archive_status(
 
     `timeline_name` selects one timeline (one cluster lifetime's backups); "" reports all of them.
     """
-    with _open_catalog(url, key_file, _STATUS_RETRY_S, needs_key=False) as catalog:
+    with open_catalog(url, key_file, _STATUS_RETRY_S, needs_key=False) as catalog:
         from rusd.extensions.archive.inspection import inspect_timeline
 
         timelines = (
@@ -244,7 +244,7 @@ def restore(
     try:
         if output is not None and exists(output):
             raise RestoreError(f"{output} already exists")
-        with _open_catalog(url, key_file, _RESTORE_RETRY_S) as catalog:
+        with open_catalog(url, key_file, _RESTORE_RETRY_S) as catalog:
             from rusd.extensions.archive.restore import prepare_recovery
             from rusd.extensions.archive.verify import count_mismatch
 
@@ -338,7 +338,7 @@ def verify(url: str, key_file: str, timeline: str) -> None:
     It covers the newest base backup and all later changes: keys, leases, users and roles.
     """
     with (
-        _open_catalog(url, key_file, _RESTORE_RETRY_S) as catalog,
+        open_catalog(url, key_file, _RESTORE_RETRY_S) as catalog,
         tempfile.TemporaryDirectory(prefix="rusd-archive-") as scratch,
     ):
         from rusd.extensions.archive.verify import verify as verify_timeline
@@ -358,7 +358,7 @@ def delete(url: str, key_file: str, timeline: str, force: bool, yes: bool) -> No
     # for deletion.
     if not timeline:
         raise bad_arguments_error("--timeline needs a name. `rusd archive status URL` lists them")
-    with _open_catalog(url, key_file, _RESTORE_RETRY_S, needs_key=False) as catalog:
+    with open_catalog(url, key_file, _RESTORE_RETRY_S, needs_key=False) as catalog:
         from rusd.extensions.archive.errors import ArchiveError
         from rusd.extensions.archive.inspection import check_deletable, delete_timeline
 
@@ -379,7 +379,7 @@ def delete(url: str, key_file: str, timeline: str, force: bool, yes: bool) -> No
 
 
 @contextmanager
-def _open_catalog(
+def open_catalog(
     url: str, key_file: str, retry_s: float, needs_key: bool = True
 ) -> Iterator["Catalog"]:
     """Opens the backup archive at `url`, and yields the catalog of its contents. Read errors,

@@ -9,6 +9,7 @@ from typing import Final
 
 import click
 
+from rusd.cli.ctl.errors import CommandError
 from rusd.cli.table import TextTable
 from rusd.config.go_literals import format_name
 from rusd.membership import control
@@ -59,11 +60,16 @@ def show(data_dir: Path) -> None:
     type=click.IntRange(0, 2**60),
     help="Amount to add to the highest known revision.  [default: from the clock]",
 )
-def resolve(data_dir: Path, yes: bool, bump_revision: int | None) -> None:
+@click.option(
+    "--accept-data-loss", is_flag=True, help="Go on even if the archive has newer writes."
+)
+def resolve(data_dir: Path, yes: bool, bump_revision: int | None, accept_data_loss: bool) -> None:
     """Keep the history in this data directory.
 
     The members with other histories move their data to quarantine and rejoin. Nothing is deleted.
     """
+    # The archive is read first. Otherwise it could be ahead of members that are serving.
+    archived_revision, restore = _inspect_archive(data_dir)
     plan = _send_request(data_dir, None, bump_revision)
     if plan.is_verifying:
         click.echo("Verifying the checksums of this member's data...", err=True)
@@ -72,6 +78,17 @@ def resolve(data_dir: Path, yes: bool, bump_revision: int | None) -> None:
     _print_histories(plan)
     if plan.obstacle:
         raise click.ClickException(escape_unprintable(plan.obstacle))
+    # Safety: the members that have lost their data may have acknowledged and archived more.
+    if archived_revision > max(int(each.revision or 0) for each in plan.histories):
+        loss = (
+            f"the archive has newer writes than these members, up to revision {archived_revision}"
+        )
+        if not accept_data_loss:
+            raise click.ClickException(
+                f"{loss}, and nothing was changed. To keep them, restore all members with "
+                f"`{escape_unprintable(restore)}`. To give them up, add --accept-data-loss"
+            )
+        click.echo(f"Caution: {loss}. The cluster continues without them.")
     click.echo(f"\nKeeping the history of {format_name(plan.histories[0].member)}:")
     for number, step in enumerate(plan.steps, 1):
         click.echo(f"  {number}. {escape_unprintable(step)}")
@@ -80,6 +97,25 @@ def resolve(data_dir: Path, yes: bool, bump_revision: int | None) -> None:
     if not _send_request(data_dir, plan.steps, bump_revision).is_applied:
         raise click.ClickException("the situation has changed and nothing was done; run this again")
     click.echo("Started. Follow the progress with `rusd doctor`.")
+
+
+def _inspect_archive(data_dir: Path) -> tuple[int, str]:
+    """Returns the last revision in the cluster's archive, and the command that restores it. That
+    revision is 0 without an archive or, with a warning, if it cannot be read.
+    """
+    # Imported here because it loads RocksDB, which `rusd conflict show` does not need.
+    from rusd.cli.archive_end import ClusterArchive
+
+    try:
+        if not (archive := ClusterArchive.of_data_dir(data_dir)).url:
+            return 0, ""
+        timeline, end = archive.find_end()
+    except CommandError as error:
+        reason = escape_unprintable(error.message)
+        click.echo(f"Caution: cannot check whether an archive has newer writes: {reason}", err=True)
+        return 0, ""
+    flags = {"timeline": timeline}
+    return end.revision, format_command("rusd archive restore", archive.url, flags=flags)
 
 
 def _print_histories(response: control.ConflictResponse) -> None:

@@ -21,7 +21,7 @@ from rusd.extensions.archive.layout import (
     new_timeline_name,
 )
 from rusd.extensions.archive.objectstore.interface import ObjectStore
-from rusd.extensions.archive.witness import check_for_lost_history
+from rusd.extensions.archive.witness import check_for_lost_history, find_lost_change
 from rusd.extensions.archive.writer import matches_applied_log
 from rusd.maintenance.lost_history import describe_lost_history
 from rusd.pb import archive_pb2 as pb
@@ -118,7 +118,11 @@ async def take_over_archive(
     await check_for_lost_history(context, client, keyring, last, has_agreed=has_agreed)
     _reject_lost_history(context)
     reason = new_timeline_reason(context, timeline, settings)
-    if not reason and not end.is_intact:
+    if reason and last is not None and timeline.url == settings.url:
+        # `--force-new-cluster` cannot ask, so it must at least say what it has left behind.
+        if lost := await find_lost_change(context, client, keyring, last, has_agreed=False):
+            reason += f"; the archive has changes that it lacks, up to revision {lost.end.revision}"
+    elif not reason and not end.is_intact:
         reason = "the timeline's last segment is missing, corrupt or forged"
     # Safety: if the last segment does not match this member's Raft log, appending would mix two
     # histories in one timeline.

@@ -126,7 +126,7 @@ async def check_for_lost_history(
         return
     proof: pb.Header | None = None
     if timeline.incarnation == incarnation and last is not None:
-        proof = await _find_lost_change(context, client, keyring, last, has_agreed=has_agreed)
+        proof = await find_lost_change(context, client, keyring, last, has_agreed=has_agreed)
     if not has_agreed:
         successor = await client.run(partial(_find_successor, keyring, timeline, last, incarnation))
         proof = successor or proof
@@ -150,7 +150,7 @@ async def check_for_lost_history(
         )
 
 
-async def _find_lost_change(
+async def find_lost_change(
     context: ArchiveContext,
     client: StoreClient,
     keyring: Keyring,

@@ -346,3 +346,31 @@ def test_restored_snapshot_is_not_combined_with_the_old_wal(tmp_path: Path) -> N
             path.rename(path.with_suffix(".moved"))
         rusd("snapshot", "restore", backup, "--data-dir", member.data_dir, "--wal-dir", wal)
         assert_has_data(member.start())
+
+
+@pytest.mark.extensions
+def test_resolution_does_not_silently_drop_archived_writes(tmp_path: Path) -> None:
+    url = f"file://{tmp_path}/archive"
+    (tmp_path / "archive").mkdir()
+
+    def archived_revision() -> int:
+        report = json.loads(rusd("archive", "status", url, "-w=json").stdout or "{}")
+        points = [each["newest"] for each in report.get("timelines", ())]
+        return max((each["revision"] for each in points if each), default=0)
+
+    with cluster_with_data(tmp_path, flags=[f"--archive-url={url}"]) as cluster:
+        survivor, *emptied = cluster.members
+        wait_for(archived_revision, TIMEOUT_S, "a base backup")
+        survivor.stop()
+        revision = call_any_member(cluster, JUNK, rpc.PutResponse, TIMEOUT_S).header.revision
+        wait_for(lambda: archived_revision() >= revision, TIMEOUT_S, "the archived write")
+        cluster.close()
+        for member in emptied:
+            shutil.rmtree(member.data_dir)
+        for member in cluster.members:
+            member.launch()
+        wait_unhealthy(survivor, "quorum is lost")
+        command = "conflict", "resolve", "--yes", "--data-dir", survivor.data_dir
+        assert "restore all members with `rusd archive restore" in rusd(*command).stderr
+        assert f"up to revision {revision}" in rusd(*command, "--accept-data-loss").stdout
+        wait_one_cluster(cluster)

@@ -82,6 +82,7 @@ def test_operator_ends_the_stop(bed: ArchiveTestbed, flag: str) -> None:
     bed.restart(member, flag)
     bed.put()
     if "force" in flag:
+        assert bed.times("the archive has changes that it lacks, up to revision 3")
         assert member.opened.storage.keyspace.revision > 10**9
         bed.wait_caught_up()
         bed.sleep(20)
