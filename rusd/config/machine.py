@@ -20,7 +20,6 @@ from google.protobuf import json_format
 from rusd.pb.machine_pb2 import MachineRecord
 from rusd.pb.rpc_pb2 import Member
 from rusd.runtime.files import exists, replace_owned_file, sync_directory
-from rusd.runtime.shell import format_command
 
 MACHINE_FILE: Final = "machine.json"
 JOIN_URLS_FILE: Final = "join-urls"
@@ -87,11 +86,6 @@ def retire_machine(pki_dir: Path) -> None:
         record.state = MachineRecord.RETIRED
 
     update_machine(pki_dir, retire, may_roll_back=False)
-
-
-def forget_cluster_command(pki_dir: str) -> str:
-    """Returns the command with which an operator makes a machine believe its data directory."""
-    return format_command("rm -f", *(str(Path(pki_dir, x)) for x in (MACHINE_FILE, JOIN_URLS_FILE)))
 
 
 def client_endpoints(record: MachineRecord) -> list[str]:

@@ -43,7 +43,8 @@ _FENCE_ADVICE: Final = (
 )
 _QUORUM_ADVICE: Final = (
     "Start or reconnect the unavailable members. If they are permanently lost, or were added by "
-    "mistake, see docs/operations/disaster-recovery.md#permanent-quorum-loss"
+    "mistake, run `rusd recover` on a machine from `rusd init` or `rusd join`; otherwise see "
+    "docs/operations/disaster-recovery.md#permanent-quorum-loss"
 )
 _QUORUM_FIRST_ADVICE: Final = "Restore the quorum first, then run `rusd doctor` again"
 _CHECKS_REMEDIED_BY_WRITES: Final = (DoctorCheck.VOTERS, DoctorCheck.QUOTA, DoctorCheck.UPGRADE)

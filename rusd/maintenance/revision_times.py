@@ -185,6 +185,12 @@ class RevisionTimeIndex:
         precision_s = _RESOLUTION_S + (now - latest) / (_AGE_TO_GAP_RATIO - 1)
         return latest if latest - earliest <= precision_s else 0
 
+    def last_write_older_than(self, age_s: int) -> int:
+        """Returns the `time_of` the last revision that was written at least `age_s` ago."""
+        cutoff = self._now() - age_s
+        index = bisect_right(self._times, cutoff)
+        return self.time_of(self._revisions[index - 1]) if index else 0
+
     def applied_at(self, revision: int) -> int:
         """Returns a Unix time by which this member had applied a revision; 0 if that was before the
         first sample. The revision may have been written much earlier.

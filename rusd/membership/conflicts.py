@@ -15,8 +15,8 @@ committed log diverges from the local one.
    yield to a rival. Mainly, it yields to a side that has a leader and more voters.
 2. A stopped member keeps its data. `may_resume` lets it serve again once a quorum of running voters
    shares its history, and no rival makes it stop.
-3. No rule here discards data. Only an operator's `rusd conflict resolve` makes the other side give
-   up its data, and `resolution_plan.py` computes the steps of that command.
+3. No rule here discards data. Only an operator's `rusd conflict resolve` or `rusd recover` makes
+   the other side give up its data. `resolution_plan.py` computes the steps of the former.
 
 Example. The voters m1, m2 and m3 have committed the log up to index 500. An operator restarts m3
 with `--force-new-cluster`, although m1 and m2 are still running. Both sides then commit
@@ -31,6 +31,7 @@ different entries from index 501 on.
 """
 
 from collections.abc import Iterable, Sequence
+from copy import copy
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final
@@ -40,6 +41,8 @@ from rusd.membership.probe import (
     PeerUrls,
     ProbeOutcome,
     ProbeResult,
+    is_later_recovery,
+    is_replaced_by_recovery,
     overrides,
     sorted_peer_urls,
 )
@@ -300,23 +303,36 @@ def _is_registered_at(state: pb.ProcessState, urls: PeerUrls) -> bool:
 
 
 def _is_superseded(view: ClusterView, reply: ProbeResult) -> bool:
-    """Returns whether an operator has run `rusd conflict resolve` to keep the local history and
+    """Returns whether `rusd conflict resolve` or `rusd recover` has kept the local history, to
     replace the data of the peer in `reply`. A stopped or lagging member learns that from its peers.
     """
     other = reply.state
-    return any(
+    states = (view.own_state, *(each.state for each in compatible_peers(view)))
+    return any(is_later_recovery(state, other) for state in states) or any(
         (entry.member_id, sorted_peer_urls(entry.peer_urls)) == (other.member_id, reply.urls)
         and entry.position.incarnation in (b"", other.position.incarnation)
         and overrides(entry, other.superseded)
-        for state in (view.own_state, *(each.state for each in compatible_peers(view)))
+        for state in states
         for entry in state.superseded
     )
+
+
+def find_recovered_peer(view: ClusterView) -> ProbeResult | None:
+    """Returns a peer whose history `rusd recover` has put in place of the local one."""
+    own = copy(view.own_state)
+    # A member that has joined recently does not know when the earlier writes were made.
+    for reply in compatible_peers(view):
+        own.aged_write_time = max(own.aged_write_time, reply.state.aged_write_time)
+    replies = view.probe_results
+    return next((x for x in replies if is_replaced_by_recovery(own, view.peer_urls, x)), None)
 
 
 def confirms_removal(view: ClusterView) -> bool:
     """Returns whether the probes confirm a report that the local member was removed. The reporter
     may have another history, and may have crashed since.
     """
+    if find_recovered_peer(view) is not None:
+        return False
     return not any(each.is_trusted for each in find_conflicting_peers(view)) and any(
         reply.is_running
         and reply.comparison is HistoryComparison.COVERS

@@ -6,7 +6,7 @@ unreadable.
 import asyncio
 import json
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Executor
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
@@ -33,7 +33,7 @@ from rusd.pb.membership_pb2 import Resolution
 from rusd.pb.peer_pb2 import TrustedKeys
 from rusd.peers.keys import PRIVATE_KEY_BYTES
 from rusd.raft.confchange import ConfChange, ConfChangeKind
-from rusd.raft.history import History, Position, Relation, decode_epoch
+from rusd.raft.history import Epoch, History, Position, Relation, decode_epoch
 from rusd.raft.message import Entry, EntryKind
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.runtime.files import atomic_output_file
@@ -79,7 +79,7 @@ class DataDirState(Enum):
     """The database or the WAL is corrupt or missing."""
     SUPERSEDED = auto()
     """The data must be replaced: its Raft log diverged from a peer's, and an operator chose to keep
-    the peer's with `rusd conflict resolve`.
+    the peer's with `rusd conflict resolve` or `rusd recover`.
     """
 
 
@@ -94,7 +94,7 @@ class Force(Enum):
 
     NO = auto()
     REQUESTED = auto()
-    """It does, because of `--force-new-cluster` or `rusd conflict resolve`."""
+    """It does, because of `--force-new-cluster`, `rusd conflict resolve` or `rusd recover`."""
     SPENT = auto()
     """The flag is set, but an earlier start has applied it. It may have stayed in a unit file."""
     COPIED = auto()
@@ -120,6 +120,8 @@ class DataSummary:
     is_read_replica: bool = False
     trusted_keys: bytes = b""
     """A serialized `TrustedKeys`, with which a member that cannot open verifies its peers."""
+    recovery_time_us: int = 0
+    """When `rusd recover` has last chosen this history; 0 if it never has."""
 
     @property
     def has_comparable_log(self) -> bool:
@@ -163,7 +165,7 @@ class LocalState:
     saved_at: int = 0
     """The Unix time of the backup, if a restore has yet to bump the revision; 0 if unknown."""
     resolution: Resolution = field(default_factory=Resolution)
-    """The pending decision of `rusd conflict resolve`."""
+    """The pending decision of `rusd conflict resolve` or `rusd recover`."""
     ends_divergence: bool = False
     """Whether a member that has stopped because of a conflict is to serve again."""
     machine: MachineRecord | None = None
@@ -175,8 +177,8 @@ class LocalState:
 
     @property
     def machine_peers(self) -> tuple[PeerUrls, ...]:
-        """The peer URLs of each other member that the machine knows."""
-        others = () if self.machine is None else self.machine.others
+        """The peer URLs of each other member that the machine knows or expects."""
+        others = () if self.machine is None else (*self.machine.others, *self.machine.expected)
         return tuple(sorted_peer_urls(each.peerURLs) for each in others)
 
 
@@ -233,6 +235,7 @@ def summarize_data(membership: Membership, position: Position, revision: int) ->
         ever_had_peers=bool(others or membership.removed),
         revision=revision,
         is_read_replica=membership.is_read_replica,
+        recovery_time_us=membership.resolution.recovery_time_us,
     )
 
 
@@ -452,6 +455,17 @@ def _read_log(log: Path, after: int, kind: EntryKind) -> tuple[list[Entry], int]
     return found, commit
 
 
+def read_log_end(log: Path, applied: Sequence[Epoch], index: int) -> tuple[History, int, int]:
+    """Returns the epochs, the last term and the last index of a log, including the entries that may
+    not be committed. The database has the epochs `applied`, and the entries up to `index`.
+    """
+    end = 0, 0
+    for entries, _ in read_intact_frames(log):
+        end = (entries[-1].term, entries[-1].index) if entries else end
+    later = [decode_epoch(x.index, x.data) for x in _read_log(log, index, EntryKind.EPOCH)[0]]
+    return History([*applied, *later]), end[0], max(end[1], index)
+
+
 def _has_voted_or_logged(log: Path) -> bool:
     """Returns whether the WAL contains more than a bootstrap or a restore writes."""
     return any(
@@ -541,6 +555,7 @@ def _read_identity(path: Path) -> DataSummary | None:
             revision=int(stored["revision"]),
             is_read_replica=bool(stored.get("is_read_replica")),
             trusted_keys=trusted.SerializeToString(),
+            recovery_time_us=int(stored.get("recovery_time_us", 0)),
         )
     except (FileNotFoundError, ValueError, KeyError, TypeError, DecodeError):
         return None

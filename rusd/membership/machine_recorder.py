@@ -61,6 +61,9 @@ def _snapshot_writer(config: Config, applier: Applier) -> Callable[[], None]:
         clientURLs=[url.text for url in config.advertise_client_urls],
     )
     others = [each for id_, each in sorted(membership.members.items()) if id_ != own.ID]
+    invited = [each.member for each in membership.resolution.superseded if each.is_recovery]
+    expected = [*membership.awaiting_replacement.values(), *invited]
+    listed = {url for each in membership.members.values() for url in each.peerURLs}
 
     def change(record: MachineRecord) -> None:
         if record.state == MachineRecord.JOINING:
@@ -70,6 +73,8 @@ def _snapshot_writer(config: Config, applier: Applier) -> Callable[[], None]:
         record.ClearField("attempt")
         record.ClearField("others")
         record.others.extend(others)
+        record.ClearField("expected")
+        record.expected.extend(each for each in expected if listed.isdisjoint(each.peerURLs))
 
     may_roll_back = applier.feature_level.number < _MACHINE_FILE_LEVEL
     return partial(update_machine, Path(config.pki_dir), change, may_roll_back=may_roll_back)

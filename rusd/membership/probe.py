@@ -25,6 +25,10 @@ PROBE_TIMEOUT_S: Final = 5.0
 """The timeout of a probe, in seconds. A call on a new connection takes up to five round trips, and
 with the default election timeout, Raft needs a round trip to take less than a second.
 """
+RECOVERY_GRACE_S: Final = 300
+"""For how long a replaced history may accept writes after a recovery, and again before it hears of
+that recovery, and still give way without an operator.
+"""
 _MAX_UNIX_TIME: Final = 1 << 32
 MAX_PROBE_TARGETS: Final = 32
 """Maximum number of peers that a process tracks for probing. The limit is needed because
@@ -205,6 +209,32 @@ def _compare_histories(
     if state.relation == Relation.CONTAINS:
         return HistoryComparison.COVERS
     return HistoryComparison.BEHIND if relation is Relation.CONTAINS else HistoryComparison.UNKNOWN
+
+
+def is_later_recovery(chosen: pb.ProcessState, other: pb.ProcessState) -> bool:
+    """Returns whether `rusd recover` has put the history `chosen` in place of `other`.
+
+    Of two recoveries, the later one wins, because its plan has given up what the other side has.
+    """
+    return (
+        chosen.recovery_time_us > other.recovery_time_us
+        and not chosen.is_stopped
+        # Safety: a machine that was recovered by mistake and then switched off must not replace a
+        # cluster that has gone on serving. That is an ordinary conflict, for an operator.
+        and other.aged_write_time <= chosen.recovery_time_us // 1_000_000 + RECOVERY_GRACE_S
+    )
+
+
+def is_replaced_by_recovery(own: pb.ProcessState, urls: PeerUrls, reply: ProbeResult) -> bool:
+    """Returns whether the local member, at `urls`, gives up its data for a recovered peer's."""
+    peer = reply.state
+    if not (reply.is_running and reply.is_trusted and is_later_recovery(peer, own)):
+        return False
+    is_invited = any(sorted_peer_urls(each.peer_urls) == urls for each in peer.superseded)
+    if reply.comparison is HistoryComparison.CONFLICTS:
+        return is_invited or peer.cluster_id == own.cluster_id
+    # A member that was still joining has no history that could conflict.
+    return is_invited and peer.has_leader and all(own.member_id != x.ID for x in peer.members)
 
 
 def overrides(entry: pb.Superseded, opposing: Iterable[pb.Superseded]) -> bool:

@@ -20,6 +20,7 @@ from rusd.membership.local import DataSummary, summarize_data
 from rusd.membership.password_exchange import PasswordExchange
 from rusd.membership.probe import (
     MAX_PROBE_TARGETS,
+    RECOVERY_GRACE_S,
     PeerUrls,
     ProbeResult,
     probe,
@@ -88,6 +89,7 @@ class ClusterProber(MemberJob):
             summary,
             own_urls=summary.own_urls or self._advertised_urls,
             trusted_keys=self._keys.trusted.SerializeToString(),
+            recovery_time_us=self._resolutions.recovery_time_us,
         )
 
     def record_leader(self) -> None:
@@ -233,6 +235,8 @@ class ClusterProber(MemberJob):
             # An operator chooses the history to keep by this time. The time at which this
             # member applied the revision would make an old disk look new after its WAL replay.
             last_write_time=self._revision_times.time_of(keyspace.revision),
+            aged_write_time=self._revision_times.last_write_older_than(RECOVERY_GRACE_S),
+            recovery_time_us=self._resolutions.recovery_time_us,
             superseded=self._resolutions.superseded(),
             last_term=last_term,
             last_index=last_index,

@@ -7,6 +7,8 @@
    the forced new cluster, bumps the revision past those of the discarded writes.
 4. Every member of the chosen history reports the decision in its responses to probes, until the
    superseded members have returned or the decision expires.
+
+`rusd recover` writes the same file while the member is stopped. Its decision does not expire.
 """
 
 import asyncio
@@ -53,10 +55,12 @@ def record_restart(data_dir: Path, pending: pb.Resolution) -> None:
     any peer: forcing a new cluster again would remove those that have rejoined. Raises OSError.
     """
     if pending.resume:
-        remaining = pb.Resolution(id=pending.id, superseded=pending.superseded)
+        remaining = pb.Resolution(
+            id=pending.id, superseded=pending.superseded, recovery_time_us=pending.recovery_time_us
+        )
         if not pending.force_new_cluster:
             remaining.min_revision = pending.min_revision
-        _write(data_dir, remaining)
+        write_pending_resolution(data_dir, remaining)
 
 
 class ResolutionStore:
@@ -92,6 +96,11 @@ class ResolutionStore:
     def is_pending(self) -> bool:
         """Whether this member has a decision that may not be in the log yet."""
         return bool(self._pending.id)
+
+    @property
+    def recovery_time_us(self) -> int:
+        """When `rusd recover` has last chosen this member's history; 0 if it never has."""
+        return max(self._membership.resolution.recovery_time_us, self._pending.recovery_time_us)
 
     def superseded(self) -> list[pb.Superseded]:
         """Returns the members that have yet to give up their data and return."""
@@ -131,7 +140,7 @@ class ResolutionStore:
         # This decision replaces any earlier one that is not in the log yet, so it takes over that
         # decision's bump.
         pending.min_revision = max(pending.min_revision, self._pending.min_revision)
-        _write(self._data_dir, pending)
+        write_pending_resolution(self._data_dir, pending)
         self.stop()
         self._pending = pending
         self.start()
@@ -156,11 +165,15 @@ class ResolutionStore:
             self.stop()
 
 
-def _write(data_dir: Path, pending: pb.Resolution) -> None:
+def write_pending_resolution(data_dir: Path, pending: pb.Resolution) -> None:
+    """Durably stores a decision for the member to carry out. Raises OSError."""
     MemberFile.RESOLUTION.write(data_dir, pending.SerializeToString().hex())
 
 
 def _unexpired(entries: Iterable[pb.Superseded], now: float) -> list[pb.Superseded]:
     # Safety: each entry is an operator's order, from `rusd conflict resolve`, to discard a member's
     # data. It expires, because the member may have accepted writes that the operator never saw.
-    return [entry for entry in entries if abs(now - entry.time) < _RESOLUTION_TTL_S]
+    # A recovery's entry only invites, and `is_replaced_by_recovery` protects such writes.
+    return [
+        each for each in entries if each.is_recovery or abs(now - each.time) < _RESOLUTION_TTL_S
+    ]

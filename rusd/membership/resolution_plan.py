@@ -93,7 +93,7 @@ def plan_resolution(view: ClusterView, fixed_bump: int | None = None) -> Resolut
     ahead = [
         each
         for each in compatible_peers(view)
-        if _has_longer_log(each.state, own) and not each.state.is_corrupt
+        if has_longer_log(each.state, own) and not each.state.is_corrupt
     ]
     if force and ahead:
         newest = max(ahead, key=lambda reply: (reply.state.last_term, reply.state.last_index))
@@ -129,7 +129,7 @@ def plan_resolution(view: ClusterView, fixed_bump: int | None = None) -> Resolut
     )
 
 
-def _has_longer_log(one: pb.ProcessState, other: pb.ProcessState) -> bool:
+def has_longer_log(one: pb.ProcessState, other: pb.ProcessState) -> bool:
     """Returns whether member `one` may have acknowledged entries that member `other` lacks. The two
     Raft logs must not have diverged.
 

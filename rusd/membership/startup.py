@@ -496,6 +496,7 @@ class StartupProcedure:
             state.position.CopyFrom(encode_position(summary.position))
             state.relation = summary.compare(decode_position(request.position))
             state.revision = summary.revision
+            state.recovery_time_us = summary.recovery_time_us
             state.is_corrupt = disk is DataDirState.CORRUPT
         return sign_response(self._keys, body, state.SerializeToString())
 

@@ -70,6 +70,7 @@ def recover(
     force_new_cluster: bool = False,
     fixed_bump: int | None = None,
     min_revision: int = 0,
+    recovery: Resolution | None = None,
     time: Callable[[], float] = REAL_ENVIRONMENT.time,
     level: int = MAX_FEATURE_LEVEL,
     random: Random = REAL_ENVIRONMENT.random,
@@ -79,9 +80,9 @@ def recover(
     """Loads a member's state from its backend and WAL, initializing both on the first start.
 
     `identity` and the feature level `level` are used only on the first start. A forced new cluster
-    bumps its revision by the clock or by `fixed_bump`, and to no less than `min_revision`. Raises
-    CorruptDataDirError if the backend and WAL are inconsistent, and BootstrapError if
-    `force_new_cluster` is impossible.
+    bumps its revision by the clock or by `fixed_bump`, and to no less than `min_revision`. It logs
+    the decision `recovery` of `rusd recover`. Raises CorruptDataDirError if the backend and WAL are
+    inconsistent, and BootstrapError if `force_new_cluster` is impossible.
     """
     if wal.torn_tail is not None:
         log.warn(
@@ -130,6 +131,9 @@ def recover(
     if force_new_cluster:
         unix_time = time()
         resolution = Resolution(id=random.getrandbits(64) or 1)
+        if recovery is not None:
+            resolution.recovery_time_us = recovery.recovery_time_us
+            resolution.superseded.extend(recovery.superseded)
         chosen = 0
         if fixed_bump is None:
             log.warn(BUMP_NOTICE)

@@ -52,7 +52,7 @@ class ProbeRequest(_message.Message):
     def __init__(self, position: _Optional[_Union[_peer_pb2.Position, _Mapping]] = ..., peer_urls: _Optional[_Iterable[str]] = ..., verify: _Optional[bool] = ...) -> None: ...
 
 class ProcessState(_message.Message):
-    __slots__ = ("phase", "relation", "position", "cluster_id", "member_id", "name", "members", "has_leader", "is_stopped", "is_corrupt", "is_verified", "revision", "keys", "last_write_time", "superseded", "last_term", "last_index", "awaits_operator", "has_lost_entries", "removed", "member_keys")
+    __slots__ = ("phase", "relation", "position", "cluster_id", "member_id", "name", "members", "has_leader", "is_stopped", "is_corrupt", "is_verified", "revision", "keys", "last_write_time", "superseded", "last_term", "last_index", "awaits_operator", "has_lost_entries", "removed", "recovery_time_us", "aged_write_time", "member_keys")
     PHASE_FIELD_NUMBER: _ClassVar[int]
     RELATION_FIELD_NUMBER: _ClassVar[int]
     POSITION_FIELD_NUMBER: _ClassVar[int]
@@ -73,6 +73,8 @@ class ProcessState(_message.Message):
     AWAITS_OPERATOR_FIELD_NUMBER: _ClassVar[int]
     HAS_LOST_ENTRIES_FIELD_NUMBER: _ClassVar[int]
     REMOVED_FIELD_NUMBER: _ClassVar[int]
+    RECOVERY_TIME_US_FIELD_NUMBER: _ClassVar[int]
+    AGED_WRITE_TIME_FIELD_NUMBER: _ClassVar[int]
     MEMBER_KEYS_FIELD_NUMBER: _ClassVar[int]
     phase: Phase
     relation: int
@@ -94,8 +96,10 @@ class ProcessState(_message.Message):
     awaits_operator: bool
     has_lost_entries: bool
     removed: _containers.RepeatedScalarFieldContainer[int]
+    recovery_time_us: int
+    aged_write_time: int
     member_keys: _containers.RepeatedCompositeFieldContainer[_peer_pb2.MemberKey]
-    def __init__(self, phase: _Optional[_Union[Phase, str]] = ..., relation: _Optional[int] = ..., position: _Optional[_Union[_peer_pb2.Position, _Mapping]] = ..., cluster_id: _Optional[int] = ..., member_id: _Optional[int] = ..., name: _Optional[str] = ..., members: _Optional[_Iterable[_Union[_rpc_pb2.Member, _Mapping]]] = ..., has_leader: _Optional[bool] = ..., is_stopped: _Optional[bool] = ..., is_corrupt: _Optional[bool] = ..., is_verified: _Optional[bool] = ..., revision: _Optional[int] = ..., keys: _Optional[int] = ..., last_write_time: _Optional[int] = ..., superseded: _Optional[_Iterable[_Union[Superseded, _Mapping]]] = ..., last_term: _Optional[int] = ..., last_index: _Optional[int] = ..., awaits_operator: _Optional[bool] = ..., has_lost_entries: _Optional[bool] = ..., removed: _Optional[_Iterable[int]] = ..., member_keys: _Optional[_Iterable[_Union[_peer_pb2.MemberKey, _Mapping]]] = ...) -> None: ...
+    def __init__(self, phase: _Optional[_Union[Phase, str]] = ..., relation: _Optional[int] = ..., position: _Optional[_Union[_peer_pb2.Position, _Mapping]] = ..., cluster_id: _Optional[int] = ..., member_id: _Optional[int] = ..., name: _Optional[str] = ..., members: _Optional[_Iterable[_Union[_rpc_pb2.Member, _Mapping]]] = ..., has_leader: _Optional[bool] = ..., is_stopped: _Optional[bool] = ..., is_corrupt: _Optional[bool] = ..., is_verified: _Optional[bool] = ..., revision: _Optional[int] = ..., keys: _Optional[int] = ..., last_write_time: _Optional[int] = ..., superseded: _Optional[_Iterable[_Union[Superseded, _Mapping]]] = ..., last_term: _Optional[int] = ..., last_index: _Optional[int] = ..., awaits_operator: _Optional[bool] = ..., has_lost_entries: _Optional[bool] = ..., removed: _Optional[_Iterable[int]] = ..., recovery_time_us: _Optional[int] = ..., aged_write_time: _Optional[int] = ..., member_keys: _Optional[_Iterable[_Union[_peer_pb2.MemberKey, _Mapping]]] = ...) -> None: ...
 
 class SignedCall(_message.Message):
     __slots__ = ("nonce", "response", "proof")
@@ -132,7 +136,7 @@ class AddedKey(_message.Message):
     def __init__(self, key: _Optional[_Union[_peer_pb2.MemberKey, _Mapping]] = ...) -> None: ...
 
 class Superseded(_message.Message):
-    __slots__ = ("peer_urls", "member_id", "position", "member", "resolution", "time", "overrides")
+    __slots__ = ("peer_urls", "member_id", "position", "member", "resolution", "time", "overrides", "is_recovery")
     PEER_URLS_FIELD_NUMBER: _ClassVar[int]
     MEMBER_ID_FIELD_NUMBER: _ClassVar[int]
     POSITION_FIELD_NUMBER: _ClassVar[int]
@@ -140,6 +144,7 @@ class Superseded(_message.Message):
     RESOLUTION_FIELD_NUMBER: _ClassVar[int]
     TIME_FIELD_NUMBER: _ClassVar[int]
     OVERRIDES_FIELD_NUMBER: _ClassVar[int]
+    IS_RECOVERY_FIELD_NUMBER: _ClassVar[int]
     peer_urls: _containers.RepeatedScalarFieldContainer[str]
     member_id: int
     position: _peer_pb2.Position
@@ -147,23 +152,26 @@ class Superseded(_message.Message):
     resolution: int
     time: int
     overrides: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, peer_urls: _Optional[_Iterable[str]] = ..., member_id: _Optional[int] = ..., position: _Optional[_Union[_peer_pb2.Position, _Mapping]] = ..., member: _Optional[_Union[_rpc_pb2.Member, _Mapping]] = ..., resolution: _Optional[int] = ..., time: _Optional[int] = ..., overrides: _Optional[_Iterable[int]] = ...) -> None: ...
+    is_recovery: bool
+    def __init__(self, peer_urls: _Optional[_Iterable[str]] = ..., member_id: _Optional[int] = ..., position: _Optional[_Union[_peer_pb2.Position, _Mapping]] = ..., member: _Optional[_Union[_rpc_pb2.Member, _Mapping]] = ..., resolution: _Optional[int] = ..., time: _Optional[int] = ..., overrides: _Optional[_Iterable[int]] = ..., is_recovery: _Optional[bool] = ...) -> None: ...
 
 class Resolution(_message.Message):
-    __slots__ = ("id", "superseded", "resume", "force_new_cluster", "min_revision", "fixed_bump")
+    __slots__ = ("id", "superseded", "resume", "force_new_cluster", "min_revision", "fixed_bump", "recovery_time_us")
     ID_FIELD_NUMBER: _ClassVar[int]
     SUPERSEDED_FIELD_NUMBER: _ClassVar[int]
     RESUME_FIELD_NUMBER: _ClassVar[int]
     FORCE_NEW_CLUSTER_FIELD_NUMBER: _ClassVar[int]
     MIN_REVISION_FIELD_NUMBER: _ClassVar[int]
     FIXED_BUMP_FIELD_NUMBER: _ClassVar[int]
+    RECOVERY_TIME_US_FIELD_NUMBER: _ClassVar[int]
     id: int
     superseded: _containers.RepeatedCompositeFieldContainer[Superseded]
     resume: bool
     force_new_cluster: bool
     min_revision: int
     fixed_bump: int
-    def __init__(self, id: _Optional[int] = ..., superseded: _Optional[_Iterable[_Union[Superseded, _Mapping]]] = ..., resume: _Optional[bool] = ..., force_new_cluster: _Optional[bool] = ..., min_revision: _Optional[int] = ..., fixed_bump: _Optional[int] = ...) -> None: ...
+    recovery_time_us: int
+    def __init__(self, id: _Optional[int] = ..., superseded: _Optional[_Iterable[_Union[Superseded, _Mapping]]] = ..., resume: _Optional[bool] = ..., force_new_cluster: _Optional[bool] = ..., min_revision: _Optional[int] = ..., fixed_bump: _Optional[int] = ..., recovery_time_us: _Optional[int] = ...) -> None: ...
 
 class RejoinRequest(_message.Message):
     __slots__ = ("token", "peer_urls", "incarnation", "is_read_replica", "proof", "user", "password_proof")

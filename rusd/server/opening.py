@@ -209,6 +209,7 @@ def _recover(
         force_new_cluster=is_forced,
         fixed_bump=fixed_bump(config, resolution),
         min_revision=resolution.min_revision,
+        recovery=resolution if resolution.recovery_time_us else None,
         time=environment.time,
         level=environment.max_feature_level,
         random=environment.random,

@@ -174,8 +174,8 @@ class Membership:
     Each is dropped from here when a new member takes over its peer URLs.
     """
     resolution: Resolution = field(default_factory=Resolution)
-    """The ID of the last `rusd conflict resolve`, and the members that have yet to return after it
-    or an earlier one.
+    """The ID of the last `rusd conflict resolve` or `rusd recover`, the time of the last recovery,
+    and the members that have yet to return after any of them.
     """
     keys: dict[int, MemberKey] = field(default_factory=dict)
     """The members' public keys, by ID. Of the removed members, it has those that await a
@@ -302,6 +302,8 @@ class Membership:
         """Raises MembershipError if the change is invalid for the current members."""
         action = change.action
         member = change.member
+        if self._invited_member(change) is not None:
+            return
         if member.ID in self.removed:
             raise MemberNotFoundError
         existing = self.members.get(member.ID)
@@ -326,6 +328,13 @@ class Membership:
         if action == MemberAction.REMOVE and [voter.ID for voter in self.voters] == [member.ID]:
             raise LastVoterError
 
+    def _invited_member(self, change: MemberChange) -> Member | None:
+        """Returns the member that `change` removes, if it has yet to return after a recovery."""
+        if change.action != MemberAction.REMOVE or change.member.ID in self.members:
+            return None
+        invited = (each.member for each in self.resolution.superseded if each.is_recovery)
+        return next((each for each in invited if each.ID == change.member.ID), None)
+
     def _check_peer_urls(self, member: Member) -> None:
         urls = set(member.peerURLs)
         for other in self.members.values():
@@ -339,6 +348,8 @@ class Membership:
         self.check(change)
         action = change.action
         id_ = change.member.ID
+        if (invited := self._invited_member(change)) is not None:
+            return self._forget_superseded(invited.peerURLs)
         if action == MemberAction.REMOVE:
             removed = self.members.pop(id_)
             urls = removed.peerURLs
@@ -354,7 +365,7 @@ class Membership:
             return [
                 (_MEMBER_ROW_PREFIX + _ID_STRUCT.pack(id_), None),
                 (_REMOVED_ROW_PREFIX + _ID_STRUCT.pack(id_), row),
-                *([] if row else self._forget_superseded(urls)),
+                *([] if row else self._forget_superseded(urls, is_forced=change.is_forced)),
                 *([] if row or change.is_forced else self._forget_keys([id_])),
             ]
         member = Member()
@@ -429,19 +440,29 @@ class Membership:
         """
         if resolution.id == self.resolution.id:
             return []
-        merged = merge_superseded(self.resolution.superseded, resolution.superseded)
-        return self._store_resolution(resolution.id, merged)
+        # A recovery lists every machine that may return, so earlier decisions end.
+        earlier = () if resolution.recovery_time_us else self.resolution.superseded
+        merged = merge_superseded(earlier, resolution.superseded)
+        return self._store_resolution(resolution.id, merged, resolution.recovery_time_us)
 
-    def _forget_superseded(self, urls: Iterable[str]) -> RowChanges:
+    def _forget_superseded(self, urls: Iterable[str], *, is_forced: bool = False) -> RowChanges:
         """Ends an operator's decision on a member that has returned or was removed, so that it
-        cannot apply to data that is later put back by hand.
+        cannot apply to data that is later put back by hand. A recovery invites the members that it
+        removes by force, so those invitations stay.
         """
         entries = self.resolution.superseded
-        kept = [each for each in entries if sorted(each.peer_urls) != sorted(urls)]
+        kept = [
+            each
+            for each in entries
+            if sorted(each.peer_urls) != sorted(urls) or (is_forced and each.is_recovery)
+        ]
         return [] if len(kept) == len(entries) else self._store_resolution(self.resolution.id, kept)
 
-    def _store_resolution(self, id_: int, superseded: list[Superseded]) -> RowChanges:
-        self.resolution = Resolution(id=id_, superseded=superseded)
+    def _store_resolution(
+        self, id_: int, superseded: list[Superseded], recovery_time_us: int = 0
+    ) -> RowChanges:
+        time_us = max(self.resolution.recovery_time_us, recovery_time_us)
+        self.resolution = Resolution(id=id_, superseded=superseded, recovery_time_us=time_us)
         return [(_RESOLUTION_ROW, self.resolution.SerializeToString(deterministic=True))]
 
     def set_conf_state(self, conf_state: ConfState) -> RowChanges:

@@ -2,7 +2,6 @@
 
 from dataclasses import replace
 
-from rusd.config.machine import forget_cluster_command
 from rusd.membership.local import (
     DataDirState,
     Force,
@@ -37,19 +36,18 @@ def check_data_of_machine(facts: Facts) -> Refuse | Reclassify | None:
     local = facts.local
     if local.machine is None or local.force is Force.REQUESTED:
         return None
-    forget = forget_cluster_command(facts.config.pki_dir)
     if local.machine.cluster_id not in (0, local.summary.cluster_id):
         return Refuse(
             f"{facts.config.data_dir} contains the data of another cluster (ID "
             f"{local.summary.cluster_id:x}) than this machine's ({local.machine.cluster_id:x}), "
             "and was left untouched. Move it away, and start the member again. To serve it "
-            f"instead, run `{forget}`"
+            "instead, run `rusd recover`"
         )
     if not local.predates_machine:
         return None
     error = (
         "this member's data is an old copy, from before the cluster's last change of members (if "
-        f"all others are lost for good, `{forget}` lets it serve that data)"
+        "all others are lost for good, `rusd recover` lets it serve that data)"
     )
     summary = replace(local.summary, peers=local.machine_peers)
     return Reclassify(replace(local, data_state=DataDirState.STALE, summary=summary, error=error))
@@ -63,8 +61,7 @@ def wait_if_machine_has_peers(facts: Facts) -> Wait | None:
     return Wait(
         f"{facts.config.data_dir} was restored as a cluster of one, but this machine's cluster has "
         "other members. If they still have the cluster's data, move that directory away, and this "
-        "member rejoins. Otherwise stop them for good, and run "
-        f"`{forget_cluster_command(facts.config.pki_dir)}`; see docs/operations/machines.md",
+        "member rejoins. To continue with the restored data instead, run `rusd recover`",
         needs_attention=True,
     )
 
@@ -85,18 +82,18 @@ def decide_for_machine(facts: Facts) -> StartupAction | None:
     if has_rejoin_code(running, pb.NO_SUCH_MEMBER):
         return decide_unlisted_machine(facts, machine)
     if running:
-        return next_rejoin_action(facts, running) or wait_for_replacement()
+        return next_rejoin_action(facts, running) or wait_for_replacement(facts)
     if machine.state == MachineRecord.JOINING:
         return Wait("cannot join yet: no member of the cluster is reachable")
     others = (
         "and no other member that has some is reachable. Start the others"
-        if machine.others
+        if facts.local.machine_peers
         else "and it was the cluster's only member. If a disk is not mounted, mount it"
     )
     return Wait(
         f"{facts.config.data_dir} has no data, although this machine has been a member, {others}. "
-        "If all data is lost, restore a backup, or start over with `rusd reset` and `rusd init`; "
-        "see docs/operations/machines.md",
+        "If all data is lost, restore a backup with `rusd recover FILE`, or start over with "
+        "`rusd reset` and `rusd init`; see docs/operations/machines.md",
         needs_attention=True,
     )
 

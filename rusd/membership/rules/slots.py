@@ -28,6 +28,8 @@ LOST_VOTER_ADVICE: Final = (
     "and the others with --join and empty data directories"
 )
 """How an operator ends the wait of a cluster that needs a voter which does not respond."""
+RECOVER_ADVICE: Final = "If a quorum is permanently lost, run `rusd recover` on a machine with data"
+"""The same, for a machine from `rusd init` or `rusd join`."""
 
 
 def take_slot(facts: Facts, running: Sequence[ProbeResult], listing: ProbeResult) -> StartupAction:
@@ -37,7 +39,7 @@ def take_slot(facts: Facts, running: Sequence[ProbeResult], listing: ProbeResult
     return (
         next_rejoin_action(facts, running)
         or join_to_complete_quorum(facts, listing)
-        or wait_for_replacement()
+        or wait_for_replacement(facts)
     )
 
 
@@ -95,10 +97,11 @@ def join_to_complete_quorum(facts: Facts, listing: ProbeResult) -> StartupAction
     # then have acknowledged writes that the witnesses lack, and this member would help to elect a
     # leader without them.
     if absent := [",".join(each) for each in urls if each not in by_urls]:
+        advice = LOST_VOTER_ADVICE if facts.local.machine is None else RECOVER_ADVICE
         return Wait(
             f"this member has no data, and does not vote until {' and '.join(absent)} confirms "
             "that it is new: it may have acknowledged writes and then lost its disk. Start the "
-            f"other members. {LOST_VOTER_ADVICE}; {RECOVERY_DOC_HINT}",
+            f"other members. {advice}; {RECOVERY_DOC_HINT}",
             needs_attention=True,
         )
     # Safety: this member may have acknowledged writes just before it could publish its client URLs,
@@ -163,7 +166,13 @@ def next_rejoin_action(facts: Facts, targets: Sequence[ProbeResult]) -> StartupA
     return Rejoin(max(pending, key=lambda reply: reply.state.has_leader)) if pending else None
 
 
-def wait_for_replacement() -> Wait:
+def wait_for_replacement(facts: Facts) -> Wait:
+    if facts.local.machine is not None:
+        return Wait(
+            "this member has no data, and the cluster cannot replace it yet. Start the other "
+            f"members. {RECOVER_ADVICE}; {RECOVERY_DOC_HINT}",
+            needs_attention=True,
+        )
     return Wait(
         "this member has no data, and the cluster cannot replace it yet. Start the other members. "
         "If a quorum has lost its data, run `rusd conflict resolve` on a member that still has "

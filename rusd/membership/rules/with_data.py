@@ -15,6 +15,7 @@ from rusd.membership.probe import (
     HistoryComparison,
     ProbeResult,
     find_superseding_peer,
+    is_replaced_by_recovery,
 )
 from rusd.membership.rules.actions import (
     Probe,
@@ -25,9 +26,9 @@ from rusd.membership.rules.actions import (
     StartupAction,
     Wait,
 )
-from rusd.membership.rules.facts import RECOVERY_DOC_HINT, Facts, format_peer_names
+from rusd.membership.rules.facts import RECOVERY_DOC_HINT, Facts, format_peer_names, own_peer_urls
 from rusd.membership.rules.machine import decide_unlisted_machine
-from rusd.membership.rules.slots import has_rejoin_code, next_rejoin_action
+from rusd.membership.rules.slots import RECOVER_ADVICE, has_rejoin_code, next_rejoin_action
 from rusd.membership.rules.without_data import wait_for_initial_members
 from rusd.node.recovery import FORCE_AFTER_REMOVAL, FORCE_WITHOUT_DATA
 from rusd.pb import membership_pb2 as pb
@@ -61,9 +62,13 @@ def force_again_advice(config: Config) -> str:
 
 
 def follow_resolution(facts: Facts) -> Reclassify | None:
-    """Gives up the data if a peer reports that `rusd conflict resolve` has rejected it."""
+    """Gives up the data if a peer reports that an operator has rejected it."""
     summary = facts.local.summary
     found = find_superseding_peer(facts.replies, summary.member_id, summary.compare)
+    # Safety: a restore by hand may be later than any recovery, although it records none.
+    if found is None and facts.local.data_state is not DataDirState.RESTORED:
+        urls = own_peer_urls(facts.local, facts.config)
+        found = next(((x, urls) for x in facts.replies if _is_recovered_peer(facts, x)), None)
     if found is None:
         return None
     chosen, own = found
@@ -73,12 +78,27 @@ def follow_resolution(facts: Facts) -> Reclassify | None:
     )
 
 
+def _is_recovered_peer(facts: Facts, reply: ProbeResult) -> bool:
+    summary = facts.local.summary
+    own = pb.ProcessState(
+        cluster_id=summary.cluster_id,
+        member_id=summary.member_id,
+        recovery_time_us=summary.recovery_time_us,
+    )
+    return is_replaced_by_recovery(own, own_peer_urls(facts.local, facts.config), reply)
+
+
+def _is_chosen_peer(facts: Facts, reply: ProbeResult) -> bool:
+    """Returns whether an operator has chosen a peer's history instead of the local one."""
+    return reply.supersedes(facts.local.summary.member_id) or _is_recovered_peer(facts, reply)
+
+
 def keep_data_if_resolution_has_ended(facts: Facts) -> Reinspect | None:
     summary = facts.local.summary
     peers = [reply for reply in facts.replies if reply.urls in summary.peers]
     if (
         any(reply.phase is not None for reply in peers)
-        and not any(reply.supersedes(summary.member_id) for reply in facts.replies)
+        and not any(_is_chosen_peer(facts, reply) for reply in facts.replies)
         # The decisions of a member that is not recognized are unknown, and not withdrawn.
         and not any(reply.is_running and not reply.is_trusted for reply in peers)
     ):
@@ -250,10 +270,9 @@ def decide_replacement(facts: Facts) -> StartupAction:
     targets = facts.running
     if facts.local.data_state is DataDirState.SUPERSEDED:
         problem = "an operator has chosen another history"
-        # Safety: `rusd conflict resolve` has rejected this member's data. Rejoin only through peers
-        # that report that choice, or the data could be given up for a history that the operator did
-        # not choose.
-        targets = [reply for reply in targets if reply.supersedes(facts.local.summary.member_id)]
+        # Safety: an operator has rejected this member's data. Rejoin only through peers that report
+        # that choice, or the data could be given up for a history that the operator did not choose.
+        targets = [reply for reply in targets if _is_chosen_peer(facts, reply)]
     elif (obstacle := _replacement_obstacle(facts.local, facts.config)) is not None:
         if facts.local.force is Force.SPENT:
             obstacle += f". It was forced before. {force_again_advice(facts.config)}"
@@ -269,12 +288,19 @@ def decide_replacement(facts: Facts) -> StartupAction:
     if action := next_rejoin_action(facts, targets):
         return action
     if has_rejoin_code(targets, pb.NO_SUCH_MEMBER):
+        # Safety: the recovered machine may never have heard of this one, so it is not retired.
+        if any(_is_recovered_peer(facts, each) for each in targets):
+            return Refuse(
+                "the cluster was recovered, and this machine is not one of its members. Its data "
+                "was left in place. To add it, run `rusd reset` and `rusd join`"
+            )
         if facts.local.machine is not None:
             return decide_unlisted_machine(facts, facts.local.machine)
         return Refuse(f"{problem}; the member was removed from the cluster, its data left in place")
+    advice = "" if facts.local.machine is None else f". {RECOVER_ADVICE}"
     return Wait(
         f"{problem}. The data stays in place until the other members have a quorum and a verified "
-        f"copy of everything that this member has committed; {RECOVERY_DOC_HINT}",
+        f"copy of everything that this member has committed{advice}; {RECOVERY_DOC_HINT}",
         needs_attention=True,
     )
 
@@ -285,6 +311,10 @@ def _replacement_obstacle(local: LocalState, config: Config) -> str | None:
         return f"--auto-rejoin is false, so {_CORRUPTION_DOC_HINT}"
     if not summary.has_comparable_log:
         return f"its history has no identity (too little is readable), so {_CORRUPTION_DOC_HINT}"
+    if not summary.peers and local.machine is not None:
+        return (
+            "no other member has a copy. If a disk is not mounted, mount it. Or run `rusd recover`"
+        )
     if not summary.peers:
         return (
             "no other member has a copy. If a disk is not mounted, mount it. If only the WAL is "

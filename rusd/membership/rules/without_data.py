@@ -66,7 +66,9 @@ def follow_invitation(facts: Facts) -> StartupAction | None:
     only that side's peers to let it rejoin, because the rejected side might admit it too.
     """
     inviting = [each for each in facts.replies if find_invitation(facts.local, facts.config, each)]
-    return (next_rejoin_action(facts, inviting) or wait_for_replacement()) if inviting else None
+    return (
+        (next_rejoin_action(facts, inviting) or wait_for_replacement(facts)) if inviting else None
+    )
 
 
 def decide_join(facts: Facts) -> StartupAction | None:
@@ -311,7 +313,7 @@ def decide_with_running_peers(facts: Facts) -> StartupAction | None:
             not slots and has_rejoin_code(running, pb.NO_SUCH_MEMBER)
         )
         if not is_final:
-            return wait_for_replacement()
+            return wait_for_replacement(facts)
     # No member will grant this process a new member ID, so etcd's rules apply: the process can only
     # start as a listed member that has never run.
     mismatch = None if facts.is_new else _initial_cluster_mismatch(facts.config, best)
