@@ -1,5 +1,6 @@
 """Reads a snapshot file: an etcd database, with or without the SHA-256 that a download appends."""
 
+import json
 import re
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
@@ -269,6 +270,18 @@ class BackupReader:
     def member_keys(self) -> dict[int, bytes]:
         """Returns the public keys of the members that the cluster had. Raises SchemaError."""
         return {_parse_member_id(id_): key for id_, key in self.database.items(schema.MEMBER_KEYS)}
+
+    def former_members(self) -> tuple[set[int], set[str]]:
+        """Returns the IDs of all members that the cluster has had, and the peer URLs of the last
+        ones. Raises SchemaError.
+        """
+        members = dict(self.database.items(schema.MEMBERS))
+        removed = dict(self.database.items(schema.MEMBERS_REMOVED))
+        try:
+            urls = {url for each in members.values() for url in json.loads(each)["peerURLs"]}
+        except (ValueError, KeyError, TypeError):
+            raise SchemaError("bucket members: a member cannot be read") from None
+        return set(map(_parse_member_id, members | removed)), urls
 
     def auth(self) -> dict[bytes, bytes]:
         """Returns the contents of the `auth` bucket: the enabled flag and the auth revision."""

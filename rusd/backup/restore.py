@@ -4,7 +4,7 @@ The caller specifies the new membership. All members restored from the same file
 """
 
 import secrets
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
@@ -118,11 +118,16 @@ def restore_staged(
     staged: StagedRestore,
     bump: RevisionBump,
     advance: ProgressCallback,
+    kept_rows: Sequence[tuple[bytes, bytes | None]] = (),
 ) -> StoreMetadata:
-    """Like `restore`, for a caller that has entered `staged_restore` to download files first."""
+    """Like `restore`, for a caller that has its own staging directory, to download files first.
+
+    `kept_rows` are state rows that replace the snapshot's. Only a cluster of one can have them,
+    because the first epoch's digest does not cover them.
+    """
     ensure_format(staged.directory)
     member = staged.directory / "member"
-    return populate_member_dir(member, staged.wal_dir, backup, identity, bump, advance)
+    return populate_member_dir(member, staged.wal_dir, backup, identity, bump, advance, kept_rows)
 
 
 def populate_member_dir(
@@ -132,6 +137,7 @@ def populate_member_dir(
     identity: MemberIdentity,
     bump: RevisionBump,
     advance: ProgressCallback,
+    kept_rows: Sequence[tuple[bytes, bytes | None]] = (),
 ) -> StoreMetadata:
     """Creates a database from a snapshot in the directory `member`, and a new WAL in `wal_dir`.
 
@@ -185,6 +191,7 @@ def populate_member_dir(
             totals_row(engine.tables, len(lessor)),
             (IMPORTED_REVISION_ROW, U64.pack(last_revision)),
             epoch_row(initial_epoch([*state, (b"records", builder.digest())])),
+            *kept_rows,
             *backup.extra_state_rows(),
         ):
             if row is not None:

@@ -15,6 +15,7 @@ SUBCOMMANDS: Final = {
     "leave": "rusd.cli.setup.members:leave",
     "reset": "rusd.cli.setup.members:reset",
     "move": "rusd.cli.setup.members:move",
+    "recover": "rusd.cli.setup.members:recover",
     "cert": "rusd.cli.setup.cert:cert",
     "config": "rusd.cli.ctl.cluster_settings:config",
     "status": "rusd.cli.ctl.status:status",

@@ -249,7 +249,7 @@ def restore(
             from rusd.extensions.archive.verify import count_mismatch
 
             chosen = catalog.choose_timeline(timeline)
-            target = _recovery_target(at, at_index)
+            target = recovery_target(at, at_index)
             if not timeline:
                 _warn_of_deleted_successor(catalog, chosen.name)
             with _staged_output(output) if output else staged_restore(path, wal_dir) as staged:
@@ -304,7 +304,7 @@ def _warn_of_deleted_successor(catalog: "Catalog", timeline: str) -> None:
         )
 
 
-def _recovery_target(at: str | None, at_index: int | None) -> "RecoveryTarget":
+def recovery_target(at: str | None, at_index: int | None) -> "RecoveryTarget":
     """Returns the recovery target that --at or --at-index selects; the newest point by default."""
     from rusd.extensions.archive.restore import RecoveryTarget
 

@@ -47,11 +47,13 @@ class ClusterArchive:
             raise CommandError(str(error)) from None
 
     @contextmanager
-    def open(self, key_file: str = "") -> "Iterator[tuple[Catalog, StoredTimeline]]":
-        """Yields the catalog, and the timeline that the cluster has written last. Without
-        `key_file`, an encrypted archive yields only its headers.
+    def open(
+        self, key_file: str = "", *, needs_key: bool = False
+    ) -> "Iterator[tuple[Catalog, StoredTimeline]]":
+        """Yields the catalog, and the timeline that the cluster has written last. Unless it
+        `needs_key`, the headers of an encrypted archive are read without authentication.
         """
-        with open_catalog(self.url, key_file, _RETRY_S, needs_key=False) as catalog:
+        with open_catalog(self.url, key_file, _RETRY_S, needs_key=needs_key) as catalog:
             name = self.timeline if self.timeline in catalog.timelines else ""
             # A member that was down has missed the later timelines, whose names sort after its own.
             for each in catalog.timelines.values():

@@ -7,6 +7,7 @@
     member/checkpoint*/ temporary checkpoints
     member/backups/     local backups (`rusd.backup.local_backups`)
     restore.part/       an incomplete restore (`restore_staging`)
+    recovery.part/      what `rusd recover` is preparing; no member reads it
     member.restored/    a complete restore, which the next start renames (`restore_staging`)
     quarantine-<time>/  quarantined data (`quarantine`)
     standby/, fixtures/ a standby's downloads; self-signed certificates
@@ -52,6 +53,7 @@ from rusd.runtime.log import Logger
 T = TypeVar("T")
 
 PENDING_RESTORE_DIR: Final = "member.restored"
+RECOVERY_DIR: Final = "recovery.part"
 KEYSPACE_DIR_PREFIX: Final = "keyspace"
 _CHECKPOINT_DIR_PREFIX: Final = "checkpoint"
 _NON_OWNER_PERMISSIONS: Final = 0o077
@@ -85,7 +87,7 @@ class MemberFile(Enum):
     FORCED = "FORCED", ""
     """Records that --force-new-cluster is spent: its own inode number."""
     RESOLUTION = "RESOLUTION", "Delete it, and repeat `rusd conflict resolve`"
-    """A decision of `rusd conflict resolve` that is not replicated yet. A protobuf, in hex."""
+    """A decision of an operator that is not replicated yet. A protobuf, in hex."""
     QUARANTINED = "QUARANTINED", ""
     """Marks quarantined data, also in a copy. It is empty."""
     OWN_ARCHIVE = "OWN-ARCHIVE", ""
@@ -145,6 +147,7 @@ def own_entries(data_dir: Path) -> list[Path]:
     """
     patterns = (
         "restore.part",
+        RECOVERY_DIR,
         PENDING_RESTORE_DIR,
         "standby",
         "fixtures",

@@ -35,6 +35,7 @@ from rusd.runtime.files import exists, is_directory, is_regular_file, list_direc
 from rusd.runtime.ownership import RESTORE_OWNER, transfer_tree
 from rusd.storage.datadir import (
     PENDING_RESTORE_DIR,
+    RECOVERY_DIR,
     DirectoryInUseError,
     lock_directory,
     make_directory,
@@ -49,6 +50,7 @@ _STAGING_DIR: Final = "restore.part"
 _NO_DATA: Final = ("lost+found", _STAGING_DIR)
 _UNRELATED_TO_MEMBER: Final = (
     *_NO_DATA,
+    RECOVERY_DIR,
     "quarantine-*",
     "standby",
     "fixtures",

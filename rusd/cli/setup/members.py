@@ -1,4 +1,4 @@
-"""The command lines of `rusd init`, `invite`, `join`, `leave`, `reset` and `move`."""
+"""The command lines of `rusd init`, `invite`, `join`, `leave`, `reset`, `move` and `recover`."""
 
 import ipaddress
 import json
@@ -13,7 +13,7 @@ import click
 
 from rusd.cli.ctl.base import command, reject_arguments
 from rusd.cli.ctl.errors import CommandError
-from rusd.cli.ctl.flags import flag
+from rusd.cli.ctl.flags import TIME_SPEC_HELP, flag
 from rusd.cli.ctl.session import CommandSession
 from rusd.cli.setup import methods
 from rusd.cli.setup.founding import init_machine
@@ -255,7 +255,7 @@ def leave(directory: Path | None) -> None:
     It hands over the leadership, removes the member, stops it, and disables its unit. It refuses if
     the remaining members would have no quorum. The data and the keys stay until `rusd reset`.
     """
-    # This command and the next two are imported late, because they load much of the server.
+    # This command and the next three are imported late, because they load much of the server.
     from rusd.cli.setup.leaving import leave_cluster
 
     with _reporting_errors():
@@ -308,3 +308,29 @@ def move(
         raise CommandError("give the new --address, --client-port or --peer-port")
     with _reporting_errors():
         move_machine(Machine.locate(directory), Request(address, client_port, peer_port, (), flags))
+
+
+@click.command(
+    context_settings=_HELP_SETTINGS,
+    help="""Recover from a lost quorum, or go back to a backup.
+
+\b
+    rusd recover              # continue from the newest data: this machine's, or the archive's
+    rusd recover backup.db    # go back to a snapshot, or to a quarantine directory
+    rusd recover --at 14:31   # go back to a time
+
+Run it on one machine, whether the members run or not. It shows what is lost, and asks. Every
+other machine moves its data to quarantine and rejoins by itself. It is safe to repeat.
+""",
+)
+@click.argument("snapshot", required=False, type=click.Path(exists=True, path_type=Path))
+@click.option("--at", metavar="TIME", help=f"Go back to this point: {TIME_SPEC_HELP}.")
+@_EXISTING_DIRECTORY
+@click.option("--yes", "-y", is_flag=True, help="Do not ask.")
+def recover(snapshot: Path | None, at: str | None, directory: Path | None, yes: bool) -> None:
+    from rusd.cli.setup.recovering import recover_machine
+
+    if snapshot is not None and at is not None:
+        raise CommandError("give a snapshot or --at, but not both")
+    with _reporting_errors():
+        recover_machine(Machine.locate(directory), snapshot, at, is_sure=yes)

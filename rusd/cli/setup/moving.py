@@ -38,7 +38,7 @@ def move_machine(machine: Machine, request: Request) -> None:
         machine.host.check_ports(
             _testable(after.listen_client_urls, in_use), _testable(after.listen_peer_urls, in_use)
         )
-        text = _with_flags(machine.config_file.read_text("utf-8-sig"), changes)
+        text = with_flags(machine.config_file.read_text("utf-8-sig"), changes)
         own = survey.own
         is_registered = own is not None and tuple(own.peerURLs) == survey.own_urls
         if settings == stored and is_registered and survey.is_running:
@@ -131,7 +131,7 @@ def _testable(urls: Sequence[Url], in_use: Sequence[Url]) -> list[Url]:
     return [replace(url, port=0) if url.port in ports else url for url in urls]
 
 
-def _with_flags(text: str, flags: Mapping[str, str]) -> str:
+def with_flags(text: str, flags: Mapping[str, str]) -> str:
     """Returns a configuration with new values for top-level keys. Its comments stay."""
     for name, value in flags.items():
         # A key's value continues on the following lines that are indented or begin a list item.

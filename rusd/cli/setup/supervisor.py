@@ -39,6 +39,10 @@ class Supervisor:
         """Fails if the member could not run. Returns a file that configures another member."""
         return None
 
+    def member_environment(self, _settings: Mapping[str, str], /) -> Mapping[str, str]:
+        """Returns the variables that the member has for its archive, and does not inherit."""
+        return {}
+
     def is_running(self, settings: Mapping[str, str]) -> bool:
         """Returns whether the member's process exists, even if it waits."""
         if find_lock_holder(self._lock_file) is not None:
@@ -98,6 +102,9 @@ class SystemdSupervisor(Supervisor):
 
     def check(self, settings: Mapping[str, str], /) -> Path | None:
         return systemd.check(settings)
+
+    def member_environment(self, settings: Mapping[str, str], /) -> Mapping[str, str]:
+        return systemd.store_environment(settings).variables
 
     def start(self, settings: Mapping[str, str]) -> bool:
         return systemd.install_and_start(settings)

@@ -82,7 +82,7 @@ def check(settings: Mapping[str, str]) -> Path | None:
                 f"the systemd unit cannot read {path}, because it hides {hidden}. Install rusd and "
                 "its Python elsewhere, such as in /opt/rusd, or add --dir to run in the foreground"
             )
-    for each in _further_paths(settings, _store_environment(settings)):
+    for each in _further_paths(settings, store_environment(settings)):
         if obstacle := _find_obstacle(each):
             raise CommandError(f"{each.setting}: the systemd unit cannot use {each.path}{obstacle}")
     has_member = exists(_ENVIRONMENT_FILE) and b"ETCD_" in _ENVIRONMENT_FILE.read_bytes()
@@ -96,7 +96,7 @@ def install_and_start(settings: Mapping[str, str]) -> bool:
     Raises OSError, and CommandError if `check` does, or if the member fails or needs an operator.
     """
     check(settings)
-    environment = _store_environment(settings)
+    environment = store_environment(settings)
     paths = _further_paths(settings, environment)
     is_running = _property("ActiveState") == "active"
     if not is_running:
@@ -171,7 +171,8 @@ def _credentials_file() -> Path:
     return _ENVIRONMENT_FILE.with_name("archive.env")
 
 
-def _store_environment(settings: Mapping[str, str]) -> StoreEnvironment:
+def store_environment(settings: Mapping[str, str]) -> StoreEnvironment:
+    """Returns the variables that the unit has, or gets, for its archive."""
     return StoreEnvironment.plan(settings, _credentials_file(), _ENVIRONMENT_FILE)
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from rusd.cli.setup.moving import _with_flags
+from rusd.cli.setup.moving import with_flags
 from rusd.config.machine import (
     client_endpoints,
     read_machine,
@@ -75,7 +75,7 @@ def test_retired_machine_lacks_the_file_with_which_the_previous_version_would_jo
     "entry", ["urls: old\n", '"urls" : old # note\n', "urls:\n  - a\n  - b\n", "urls:\n- a\n", ""]
 )
 def test_move_changes_one_key_of_a_configuration(entry: str) -> None:
-    text = _with_flags(f"# Mine.\nmore-urls: x\n{entry}last: y", {"urls": "https://[::1]:1"})
+    text = with_flags(f"# Mine.\nmore-urls: x\n{entry}last: y", {"urls": "https://[::1]:1"})
     assert yaml.safe_load(text) == {"more-urls": "x", "urls": "https://[::1]:1", "last": "y"}
     assert text.startswith("# Mine.\n")
 
