@@ -2,17 +2,21 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
+from rusd.backup.local_backups import export_local_backup, list_local_backups
 from rusd.backup.reader import BackupReader, DigestError
+from rusd.backup.writer import ExportError
 from rusd.cli.archive import recovery_target
 from rusd.cli.archive_end import ClusterArchive
 from rusd.cli.ctl.errors import CommandError
 from rusd.cli.ctl.snapshot import exported_directory, open_snapshot, progress_bar
+from rusd.cli.ctl.time_spec import parse_time_spec
 from rusd.config import Config
 from rusd.runtime.files import is_directory
 from rusd.runtime.time_format import format_local_time
+from rusd.storage.quarantine import quarantine_dirs
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,9 +60,13 @@ def open_file(path: Path) -> Iterator[Backup]:
 def open_point(
     archive: ClusterArchive, config: Config, at: str | None, scratch: Path
 ) -> Iterator[Backup]:
-    """Downloads the point `at` of the archive, or its newest one. Raises CommandError."""
+    """Opens the point `at` of the archive, or its newest one. Without an archive, it opens the last
+    local backup up to `at`. Raises CommandError and OSError.
+    """
     if not archive.url:
-        raise CommandError("the cluster has no archive, and nothing was changed: give a snapshot")
+        with _open_local_backup(Path(config.data_dir), at or "", scratch) as backup:
+            yield backup
+        return
     # Imported here because the archive's packages are optional.
     from rusd.extensions.archive.restore import prepare_recovery
     from rusd.extensions.archive.verify import count_mismatch
@@ -85,3 +93,29 @@ def open_point(
                 point.time_ms // 1000,
                 find_mismatch=lambda restored: count_mismatch(chain, point, restored),
             )
+
+
+@contextmanager
+def _open_local_backup(data_dir: Path, at: str, scratch: Path) -> Iterator[Backup]:
+    point = parse_time_spec(at)
+    # An earlier recovery has moved the backups before it to quarantine.
+    backups = [
+        x for each in (data_dir, *quarantine_dirs(data_dir)) for x in list_local_backups(each)
+    ]
+    by_time = point.HasField("time")
+    earlier = [
+        x for x in backups if (x.time <= point.time if by_time else x.revision <= point.revision)
+    ]
+    if not earlier:
+        raise CommandError(
+            f"the cluster has no archive, and this machine has no local backup as early as {at}. "
+            "Nothing was changed. Choose a later point or another machine, or give a snapshot"
+        )
+    chosen = max(earlier, key=lambda each: (each.time, each.revision))
+    file = scratch / "backup.db"
+    try:
+        export_local_backup(chosen, file, progress_bar)
+    except ExportError as error:
+        raise CommandError(f"{chosen.path}: {error}") from None
+    with open_file(file) as backup:
+        yield replace(backup, name=f"the last local backup up to {at}", saved_at=chosen.time)

@@ -1,10 +1,14 @@
 """`rusd recover` with real members."""
 
 import shutil
+import time
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from rusd.backup.local_backups import create_local_backup
+from rusd.storage.engine import Engine
 from tests.integration.cluster.test_machines import grow, value_on
 from tests.support.cluster.setup import TIMEOUT_S, Machine, machines
 from tests.support.members import rusd_command, wait_for
@@ -85,3 +89,21 @@ def test_machine_is_recovered_from_its_archive(tmp_path: Path) -> None:
         assert f"the archive has revision {third}" in recover(m1, f"--at={first}")
         assert value_on(m1) == b"first"
         wait_until_archived(put(m1, "fourth"))
+
+
+def test_machine_without_an_archive_goes_back_to_a_local_backup(tmp_path: Path) -> None:
+    with machines(tmp_path, 1) as (m1,):
+        m1.init()
+        revision = put(m1, "good")
+        m1.stop()
+        data = m1.directory / "data"
+        # RocksDB keeps its lock until the object is freed, so this process opens only a copy.
+        copy = shutil.copytree(data, tmp_path / "copy")
+        with closing(Engine(copy / "member")) as engine:
+            backup = create_local_backup(engine, copy, int(time.time()))
+        shutil.copytree(backup.path, data / backup.path.relative_to(copy), dirs_exist_ok=True)
+        m1.restart()
+        put(m1, "bad")
+        assert "no local backup" in m1.local("recover", "--at=1d", "--yes", code=1)
+        assert "the last local backup" in recover(m1, f"--at={revision}")
+        assert value_on(m1) == b"good"
