@@ -13,6 +13,7 @@ from rusd.client import methods
 from rusd.pb import rpc_pb2 as rpc
 from tests.sim.violation import require
 from tests.support.files import copy_consistently
+from tests.year import recoveries
 from tests.year.model import Credential
 
 _USERS = ("alice", "bob")
@@ -381,6 +382,9 @@ ACTIONS = {
     "cert revoke": Action(revoke, 2),
     "cert rotate-ca": Action(rotate, 3),
     "ctl user delete": Action(delete_user, 1),
+    "a snapshot": Action(recoveries.save_snapshot, 8, is_allowed=recoveries.is_calm_member),
+    "a lost quorum": Action(recoveries.lose_quorum, 3, is_allowed=recoveries.has_cluster),
+    "going back": Action(recoveries.go_back, 2, is_allowed=recoveries.has_cluster),
     "a write": Action(write, 1),
     "a restart": Action(restart, 2, _anywhere),
     "a kill": Action(kill, 3),

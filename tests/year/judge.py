@@ -58,7 +58,7 @@ class Year:
         self.has_wrong_clock = False
         self.has_partition = False
         self.is_healing = False
-        self._is_calm = True
+        self.is_calm = True
         """Whether nothing has happened since the cluster was last found healthy."""
         self._errors = []
         """The machines and the messages of the remedies that have failed."""
@@ -73,6 +73,7 @@ class Year:
         self._disks = {}
         """For each machine, copies of its keys from the times when it was a member."""
         self._retired_disks = []
+        self.snapshot = None
         self.members = []
         """The machines that the cluster listed when it last had a quorum."""
         self.voters = []
@@ -85,18 +86,18 @@ class Year:
                 self._found_cluster()
             for _ in range(self.rng.randint(1, 2 * steps - 1)):
                 self._play_random_action()
-            self._heal()
-            self._check()
+            self.heal()
+            self.check()
 
     def _found_cluster(self):
         """Creates a cluster, and mostly grows it at once, because most faults need three voters."""
         founder = next(each for each in self.sites if each.name == self.model.founder)
         self._play("init", founder)
         if self.rng.random() < 0.7:
-            self._heal()
+            self.heal()
             for site in [each for each in self.sites if each is not founder][:2]:
                 self._play("join", site)
-            self._heal()
+            self.heal()
             if self.rng.random() < 0.5 and ACTIONS["disk images"].is_allowed(self, founder):
                 self._play("disk images", founder)
 
@@ -119,7 +120,7 @@ class Year:
         )
         self.counts[f"{'remedies' if self.is_healing else 'actions'} | {name}"] += 1
         self._actions[name].play(self, site, *words)
-        self._is_calm = False
+        self.is_calm &= name == "a snapshot"
         self.driver.sleep(self.rng.choice((0.0, 0.01, 0.3, 2.0)))
         self.write(self.console())
         for each in self.sites:
@@ -144,7 +145,7 @@ class Year:
             if outcome.code is not None or self.rng.random() < 0.4:
                 break
         if outcome.code:
-            require(not (must_work and self._is_calm), "on a healthy cluster:", outcome.stderr)
+            require(not (must_work and self.is_calm), "on a healthy cluster:", outcome.stderr)
             self._errors.append((site, outcome.stderr))
         return outcome
 
@@ -248,7 +249,7 @@ class Year:
     def _site_of(self, member):
         return self.site_by_port[urlsplit(member.peerURLs[0]).port]
 
-    def _heal(self):
+    def heal(self):
         """Ends the faults, boots every machine, and follows rusd's advice until all is well."""
         self.driver.trace("== healing")
         self.is_healing = True
@@ -263,7 +264,7 @@ class Year:
         for number in range(_HEALING_ROUNDS):
             for site in self.sites:
                 self.boot(site)
-            is_healthy = self._wait_until(self._is_healthy)
+            is_healthy = self.wait_until(self._is_healthy)
             problems = self._problems(is_healthy=is_healthy)
             if is_healthy and not problems:
                 break
@@ -274,9 +275,9 @@ class Year:
             raise ViolationError(f"the cluster does not heal: {problems or self._listed}")
         self.model.damaged.clear()
         self.is_healing = False
-        self._is_calm = True
+        self.is_calm = True
 
-    def _wait_until(self, condition):
+    def wait_until(self, condition):
         pause_s = 0.25
         waited_s = 0.0
         while not (is_true := condition()) and waited_s < _ROUND_S:
@@ -335,7 +336,7 @@ class Year:
 
     # The comparison with the model.
 
-    def _check(self):
+    def check(self):
         model = self.model
         for site in self.sites:
             is_member = site in self.members
@@ -389,7 +390,7 @@ class Year:
 
     def _check_retirement(self, site):
         """Requires that a former member that can reach a member stops, or asks for its reset."""
-        if self._wait_until(lambda: not self.driver.is_running(site)):
+        if self.wait_until(lambda: not self.driver.is_running(site)):
             return
         complaint = self.driver.complaint(site)
         known = {url for each in read_machine(site.pki).others for url in each.peerURLs}

@@ -65,6 +65,8 @@ class Model:
         """For each token, the machine that has surely used it, or None."""
         self.writes = {}
         """The revisions of the acknowledged writes by key, oldest first."""
+        self.latest_revision = 0
+        """That of the last acknowledged write, even if a recovery has given it up."""
 
     def change_membership(self, name, *, is_member, is_certain):
         self.is_member[name].change(is_member, is_certain=is_certain)
@@ -74,9 +76,13 @@ class Model:
             self.removed_at.pop(name, None)
 
     def record_write(self, key, revision):
-        latest = max(self.writes.values(), default=0)
+        latest = self.latest_revision
         require(revision > latest, f"a write gets revision {revision}, after {latest}")
-        self.writes[key] = revision
+        self.writes[key] = self.latest_revision = revision
+
+    def record_recovery(self, kept_writes):
+        self.writes = dict(kept_writes)
+        self.removed_at = dict.fromkeys(self.removed_at, len(self.writes))
 
     def record_rotation(self, *, is_complete):
         for each in self.credentials:

@@ -25,6 +25,20 @@ SCENARIOS: Final = {
     "removals": _only("join", "ctl member remove", "a kill", "a lost data disk"),
     "lost-data": _only("a lost data disk", "a write", "leave", "reset"),
     "settings": _only("join", "config set"),
+    "recoveries": _only(
+        "join",
+        "ctl member remove",
+        "move",
+        "cert issue",
+        "cert revoke",
+        "config set",
+        "a snapshot",
+        "a lost quorum",
+        "going back",
+        "disk images",
+        "an old data disk",
+        "an old machine",
+    ),
     "resets": _only("join", "reset", "a write"),
 }
 MUTATIONS: Final = {

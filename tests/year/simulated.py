@@ -27,7 +27,7 @@ from greenlet import getcurrent
 from rusd.cli.ctl import adapter, doctor
 from rusd.cli.ctl.errors import CtlRequestError
 from rusd.cli.server import serve
-from rusd.cli.setup import cert, machine
+from rusd.cli.setup import cert, machine, recovering
 from rusd.cli.setup.host import Host
 from rusd.cli.setup.machine import Machine as MachineFiles
 from rusd.cli.setup.supervisor import Supervisor
@@ -465,6 +465,11 @@ class SimulatedYear(ClusterTestbed):
             patch.object(adapter, "CtlClient", partial(_CtlClient, host)),
             patch.object(cert, "time", host),
             patch.object(doctor, "time", host),
+            patch.object(
+                recovering,
+                "REAL_ENVIRONMENT",
+                SimpleNamespace(release_time=START_UNIX_TIME - 30 * 86_400),
+            ),
             patch.object(doctor, "ThreadPoolExecutor", _serial_executor),
             patch.object(doctor, "health_reason", lambda *_: ""),
             redirect_stdout(streams[0]),

@@ -1,0 +1,172 @@
+"""The guards of `rusd recover` from both sides, and its crashes, on simulated machines."""
+
+import shutil
+from contextlib import contextmanager
+from itertools import count
+from unittest.mock import patch
+
+import pytest
+
+pytest.importorskip("rusd.extensions.pki")
+
+from rusd.cli.setup import recovering
+from rusd.client import methods
+from rusd.config.machine import read_machine
+from rusd.pb import rpc_pb2 as rpc
+from rusd.pb.machine_pb2 import MachineRecord
+from tests.sim.runner import ignore_killed_coroutines
+from tests.year import actions
+from tests.year.judge import Year
+from tests.year.recoveries import save_snapshot
+from tests.year.simulated import SimulatedYear
+
+pytestmark = [pytest.mark.quick, pytest.mark.medium]
+
+
+def play(script, size=3, seed=0):
+    """Runs `script` with a healthy cluster of `size` machines, in which no command crashes."""
+
+    def run(year, *_):
+        sites = year.sites[:size]
+        with patch("tests.year.judge._CRASH_RATE", 0):
+            year.heal()
+            for site in sites[1:]:
+                actions.join(year, site)
+            year.heal()
+            year.driver.sleep(4.0)
+            script(year, *sites)
+
+    with patch.object(Year, "play", run), ignore_killed_coroutines():
+        SimulatedYear(seed).run()
+
+
+def recover(year, site, *words, crash_step=None):
+    words = ["recover", f"--dir={site.directory}", "--yes", *map(str, words)]
+    return year.driver.run_command(site, words, crash_step)
+
+
+def quarantines(*sites):
+    return [len(list(each.data.glob("quarantine-*"))) for each in sites]
+
+
+def keys(year, site):
+    request = rpc.RangeRequest(key=b"year/", range_end=b"year0")
+    response = year.wait_until(lambda: year.driver.call(site, methods.RANGE, request))
+    return {each.key for each in response.kvs}
+
+
+@contextmanager
+def unchanged(year, site):
+    member = year.driver.members[site.name].member
+    yield
+    assert year.driver.members[site.name].member is member
+    assert [each.name for each in site.data.iterdir()] == ["member"]
+
+
+def test_recovery_needs_a_lost_quorum_and_the_newest_data_in_reach():
+    def script(year, m1, m2, m3):
+        with unchanged(year, m1):
+            assert "nothing to recover" in recover(year, m1).stdout
+        year.driver.kill(m1)
+        assert year.wait_until(lambda: year.write(m2))
+        year.driver.kill(m3)
+        assert "m2 has newer data" in recover(year, m1).stderr
+        assert recover(year, m2).ok
+        year.heal()
+        assert year.members == [m1, m2, m3]
+
+    play(script)
+
+
+def test_bad_backup_or_full_disk_changes_nothing(tmp_path):
+    def save(year, m1):
+        save_snapshot(year, m1)
+        shutil.copy(year.snapshot.path, tmp_path / "foreign")
+
+    def script(year, m1):
+        save_snapshot(year, m1)
+        content = year.snapshot.path.read_bytes()
+        (tmp_path / "cut").write_bytes(content[:-32])
+        (tmp_path / "flipped").write_bytes(content.replace(b"year/", b"yeah/"))
+        with unchanged(year, m1):
+            for name, text in {
+                "cut": "truncated",
+                "flipped": "corrupt",
+                "foreign": "another cluster",
+            }.items():
+                assert text in recover(year, m1, tmp_path / name).stderr
+            with patch.object(recovering, "restore_staged", side_effect=OSError(28, "No space")):
+                assert "nothing was changed" in recover(year, m1, year.snapshot.path).stderr
+        year.driver.kill(m1)
+        shutil.rmtree(m1.data)
+        assert "has no data" in recover(year, m1).stderr
+        assert recover(year, m1, year.snapshot.path).ok
+        assert keys(year, m1) == set(year.snapshot.writes)
+
+    play(save, 1, seed=1)
+    play(script, 1)
+
+
+def test_recovery_is_repeated_after_a_crash_at_each_step():
+    def script(year, m1):
+        save_snapshot(year, m1)
+        for step in count():
+            assert year.wait_until(lambda: year.write(m1))
+            if recover(year, m1, year.snapshot.path, crash_step=step).ok:
+                break
+            assert recover(year, m1, year.snapshot.path).ok
+            assert keys(year, m1) == set(year.snapshot.writes)
+            actions.discard_quarantine(year, m1)
+        assert step > 5
+
+    play(script, 1)
+
+
+def test_removed_machines_stay_out():
+    def script(year, m1, m2, m3):
+        save_snapshot(year, m1)
+        year.driver.kill(m3)
+        year.driver.sleep(6.0)
+        actions.remove_member(year, m3)
+        year.driver.sleep(1.0)
+        year.driver.kill(m2)
+        assert "m3" not in recover(year, m1, year.snapshot.path).stdout
+        assert year.wait_until(lambda: year.write(m1))
+        (remedy,) = [x for x in year.advice(year.driver.complaint(m1)) if "remove" in x[0]]
+        assert year.rusd(m1, "ctl", "member", "remove", remedy[1]).ok
+        for each in m2, m3:
+            year.boot(each)
+        assert year.wait_until(lambda: not any(map(year.driver.is_running, (m2, m3))))
+        assert len(year.call(m1, methods.MEMBER_LIST, rpc.MemberListRequest()).members) == 1
+        assert quarantines(m2, m3) == [0, 0]
+        assert not recover(year, m3).ok
+        assert read_machine(m1.pki).state == MachineRecord.MEMBER
+
+    play(script)
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize("serves_on", [False, True])
+def test_stray_recovery_replaces_a_quorum_only_if_that_has_not_served_on(serves_on):
+    def script(year, m1, m2, m3):
+        year.driver.isolate(m3)
+        year.driver.sleep(5.0)
+        assert recover(year, m3).ok
+        year.driver.sleep(2.0)
+        year.driver.kill(m3)
+        year.driver.sleep(20.0)
+        if serves_on:
+            assert year.write(m1)
+        year.driver.sleep(20.0)
+        year.driver.end_faults()
+        year.boot(m3)
+        year.driver.sleep(15.0)
+        assert quarantines(m1, m2, m3) == ([0, 0, 0] if serves_on else [1, 1, 0])
+        assert bool(year.write(m3)) is not serves_on
+        assert year.write(m1)
+
+    with (
+        patch("rusd.membership.probe.RECOVERY_GRACE_S", 10),
+        patch("rusd.membership.prober.RECOVERY_GRACE_S", 10),
+    ):
+        play(script)
