@@ -21,7 +21,12 @@ def _only(*names):
     return {"actions": actions}
 
 
+def _without(*names):
+    return {"actions": {name: each for name, each in ACTIONS.items() if name not in names}}
+
+
 SCENARIOS: Final = {
+    "no-disasters": _without("a snapshot", "a lost quorum", "going back"),
     "removals": _only("join", "ctl member remove", "a kill", "a lost data disk"),
     "lost-data": _only("a lost data disk", "a write", "leave", "reset"),
     "settings": _only("join", "config set"),
