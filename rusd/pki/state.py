@@ -18,6 +18,7 @@ import secrets
 import time
 from collections.abc import Sequence
 from datetime import datetime
+from itertools import pairwise
 from typing import Final, Literal
 
 from cryptography import x509
@@ -226,7 +227,14 @@ def sign(
 def chain(state: pb.State, port: Port, leaf: x509.Certificate) -> str:
     """Returns a certificate of the signing CA as its owner must present it, in PEM format."""
     *previous, last = trusted(state, port)
-    return encode(leaf) + (last.cross_certificate if previous else "")
+    return encode(leaf) + (_cross_certificate(previous[-1], last) if previous else "")
+
+
+def _cross_certificate(previous: pb.Authority, last: pb.Authority) -> str:
+    """Returns the cross certificate of a rotation in progress, which 0.4.0 may have begun."""
+    cross = decode(last.cross_certificate)
+    is_signer = cross.issuer == decode(previous.certificate).subject
+    return encode(load(previous).with_key_identifier(cross) if is_signer else cross)
 
 
 def server_chain(state: pb.State, leaf: x509.Certificate) -> str:
@@ -236,8 +244,10 @@ def server_chain(state: pb.State, leaf: x509.Certificate) -> str:
     keeps the cross certificate after a rotation, because no member can tell which CAs a client
     trusts, and some clients read their CA file only at startup.
     """
-    issuers = reversed(trusted(state, "client"))
-    return encode(leaf) + "".join(each.cross_certificate or each.certificate for each in issuers)
+    issuers = trusted(state, "client")
+    oldest = issuers[0].cross_certificate or issuers[0].certificate
+    later = [_cross_certificate(*pair) for pair in pairwise(issuers)]
+    return encode(leaf) + "".join(reversed(later)) + oldest
 
 
 def record_of(certificate: x509.Certificate, kind: pb.Record.Kind, holder: str = "") -> pb.Record:

@@ -112,6 +112,16 @@ def as_from_0_4_0(cross: x509.Certificate, issuer: CertificateAuthority) -> x509
     ).sign(issuer.credential.key, SHA256())
 
 
+def test_chains_are_valid_in_a_rotation_that_0_4_0_has_begun() -> None:
+    state = pki.with_new_generation(pki.create_state(3600))
+    previous, last = pki.trusted(state, "client")
+    issuer = pki.load(previous)
+    last.cross_certificate = pki.encode(as_from_0_4_0(pki.decode(last.cross_certificate), issuer))
+    leaf = pki.load(last).issue("leaf").certificate
+    for chain in pki.chain(state, "client", leaf), pki.server_chain(state, leaf):
+        check_certificate(pki.decode_all(chain)[1], issuer.credential.certificate)
+
+
 def test_cross_certificate_of_0_4_0_is_repaired_with_the_same_bytes_each_time() -> None:
     previous = CertificateAuthority.create("previous")
     cross = previous.cross_sign(CertificateAuthority.create("new"))
