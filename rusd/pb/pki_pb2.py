@@ -14,7 +14,7 @@ from google.protobuf.internal import builder as _builder
 from rusd.pb import rpc_pb2 as rpc__pb2
 
 
-DESCRIPTOR = POOL.AddSerializedFile(b'\n\tpki.proto\x12\x07rusdpki\x1a\trpc.proto\"\x88\x01\n\x05State\x12(\n\x0bgenerations\x18\x01 \x03(\x0b\x32\x13.rusdpki.Generation\x12 \n\x07records\x18\x02 \x03(\x0b\x32\x0f.rusdpki.Record\x12\x19\n\x11member_lifetime_s\x18\x03 \x01(\x04\x12\x18\n\x10requires_records\x18\x04 \x01(\x08\"\xbd\x01\n\nGeneration\x12\x0e\n\x06number\x18\x01 \x01(\r\x12\"\n\x06\x63lient\x18\x02 \x01(\x0b\x32\x12.rusdpki.Authority\x12 \n\x04peer\x18\x03 \x01(\x0b\x32\x12.rusdpki.Authority\x12(\n\x05phase\x18\x04 \x01(\x0e\x32\x19.rusdpki.Generation.Phase\"/\n\x05Phase\x12\x0b\n\x07\x43REATED\x10\x00\x12\n\n\x06SHARED\x10\x01\x12\r\n\tLAST_KEYS\x10\x02\"H\n\tAuthority\x12\x13\n\x0b\x63\x65rtificate\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\t\x12\x19\n\x11\x63ross_certificate\x18\x03 \x01(\t\"\xb3\x02\n\x06Record\x12\x0e\n\x06serial\x18\x01 \x01(\t\x12\"\n\x04kind\x18\x02 \x01(\x0e\x32\x14.rusdpki.Record.Kind\x12\x0c\n\x04user\x18\x03 \x01(\t\x12\x0e\n\x06issuer\x18\x04 \x01(\t\x12\x12\n\nexpires_at\x18\x05 \x01(\x03\x12\x12\n\nis_revoked\x18\x06 \x01(\x08\x12\x0e\n\x06holder\x18\x07 \x01(\t\x12\x13\n\x0bredeemed_by\x18\x08 \x01(\t\x12\x0b\n\x03key\x18\t \x01(\x0c\x12\x0c\n\x04\x66ile\x18\n \x01(\t\x12\x1d\n\x05place\x18\x0b \x01(\x0b\x32\x0e.rusdpki.Place\x12\x15\n\rauth_revision\x18\x0c \x01(\x04\"9\n\x04Kind\x12\x08\n\x04USER\x10\x00\x12\x0b\n\x07MACHINE\x10\x01\x12\x0e\n\nINVITATION\x10\x02\x12\n\n\x06MEMBER\x10\x03\"=\n\x05Place\x12\x0f\n\x07version\x18\x01 \x01(\x04\x12\x11\n\tmember_id\x18\x02 \x01(\x06\x12\x10\n\x08peer_url\x18\x03 \x01(\t\"\x87\x01\n\x0cIssueRequest\x12\"\n\x04kind\x18\x01 \x01(\x0e\x32\x14.rusdpki.Record.Kind\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x12\n\npublic_key\x18\x03 \x01(\t\x12\x12\n\nlifetime_s\x18\x04 \x01(\x04\x12\r\n\x05hosts\x18\x05 \x03(\t\x12\x0e\n\x06holder\x18\x06 \x01(\t\"\xbd\x01\n\rIssueResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x1f\n\x06record\x18\x02 \x01(\x0b\x32\x0f.rusdpki.Record\x12\x13\n\x0b\x63\x65rtificate\x18\x03 \x01(\t\x12\n\n\x02\x63\x61\x18\x04 \x01(\t\x12\x18\n\x10peer_certificate\x18\x05 \x01(\t\x12\x0f\n\x07peer_ca\x18\x06 \x01(\t\x12\x11\n\tendpoints\x18\x07 \x03(\t\"\xf0\x01\n\x0bJoinRequest\x12\x0f\n\x07\x61ttempt\x18\x01 \x01(\x0c\x12\x10\n\x08peer_url\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x11\n\thost_name\x18\x04 \x01(\t\x12\x10\n\x08replaces\x18\x05 \x01(\t\x12\x17\n\x0fis_read_replica\x18\x06 \x01(\x08\x12\x17\n\nmay_remove\x18\x07 \x01(\x06H\x00\x88\x01\x01\x12\x14\n\x0cis_returning\x18\x08 \x01(\x08\x12\x12\n\ncluster_id\x18\t \x01(\x06\x12 \n\x07records\x18\n \x03(\x0b\x32\x0f.rusdpki.RecordB\r\n\x0b_may_remove\"\xf1\x01\n\x0cJoinResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x1d\n\x05state\x18\x02 \x01(\x0b\x32\x0e.rusdpki.State\x12\x0c\n\x04name\x18\x03 \x01(\t\x12%\n\x07members\x18\x04 \x03(\x0b\x32\x14.etcdserverpb.Member\x12\"\n\x04lost\x18\x05 \x01(\x0b\x32\x14.etcdserverpb.Member\x12\x13\n\x0bis_admitted\x18\x06 \x01(\x08\x12\x13\n\x0bunreachable\x18\x07 \x03(\t\x12\x11\n\tmember_id\x18\x08 \x01(\x06\"\r\n\x0bListRequest\"\xb6\x01\n\x0cListResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12 \n\x07records\x18\x02 \x03(\x0b\x32\x0f.rusdpki.Record\x12\x0f\n\x07issuers\x18\x03 \x03(\t\x12\x12\n\ngeneration\x18\x04 \x01(\r\x12\x10\n\x08unlisted\x18\x05 \x03(\t\x12\x1f\n\x17has_previous_version_ca\x18\x06 \x01(\x08\" \n\rRevokeRequest\x12\x0f\n\x07serials\x18\x01 \x03(\t\"S\n\x0eRevokeResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x13\n\x0bunconfirmed\x18\x02 \x03(\t\"#\n\rRotateRequest\x12\x12\n\ngeneration\x18\x01 \x01(\r\"Q\n\x0eRotateResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x11\n\tobstacles\x18\x02 \x03(\t\"d\n\x0bSyncRequest\x12\x0e\n\x06\x64igest\x18\x01 \x01(\x0c\x12\x1d\n\x05state\x18\x02 \x01(\x0b\x32\x0e.rusdpki.State\x12\x15\n\rknows_buckets\x18\x03 \x01(\x08\x12\x0f\n\x07\x62uckets\x18\x04 \x03(\r\"\x8e\x01\n\x0cSyncResponse\x12\x1d\n\x05state\x18\x01 \x01(\x0b\x32\x0e.rusdpki.State\x12\x18\n\x10outdated_clients\x18\x02 \x03(\t\x12\x0f\n\x07\x64igests\x18\x03 \x03(\x06\x12\x12\n\nis_partial\x18\x04 \x01(\x08\x12\x0c\n\x04time\x18\x05 \x01(\x01\x12\x12\n\nis_unsaved\x18\x06 \x01(\x08\x32\x9d\x02\n\x03Pki\x12\x36\n\x05Issue\x12\x15.rusdpki.IssueRequest\x1a\x16.rusdpki.IssueResponse\x12\x33\n\x04Join\x12\x14.rusdpki.JoinRequest\x1a\x15.rusdpki.JoinResponse\x12\x33\n\x04List\x12\x14.rusdpki.ListRequest\x1a\x15.rusdpki.ListResponse\x12\x39\n\x06Revoke\x12\x16.rusdpki.RevokeRequest\x1a\x17.rusdpki.RevokeResponse\x12\x39\n\x06Rotate\x12\x16.rusdpki.RotateRequest\x1a\x17.rusdpki.RotateResponseb\x06proto3')
+DESCRIPTOR = POOL.AddSerializedFile(b'\n\tpki.proto\x12\x07rusdpki\x1a\trpc.proto\"\x88\x01\n\x05State\x12(\n\x0bgenerations\x18\x01 \x03(\x0b\x32\x13.rusdpki.Generation\x12 \n\x07records\x18\x02 \x03(\x0b\x32\x0f.rusdpki.Record\x12\x19\n\x11member_lifetime_s\x18\x03 \x01(\x04\x12\x18\n\x10requires_records\x18\x04 \x01(\x08\"\xbd\x01\n\nGeneration\x12\x0e\n\x06number\x18\x01 \x01(\r\x12\"\n\x06\x63lient\x18\x02 \x01(\x0b\x32\x12.rusdpki.Authority\x12 \n\x04peer\x18\x03 \x01(\x0b\x32\x12.rusdpki.Authority\x12(\n\x05phase\x18\x04 \x01(\x0e\x32\x19.rusdpki.Generation.Phase\"/\n\x05Phase\x12\x0b\n\x07\x43REATED\x10\x00\x12\n\n\x06SHARED\x10\x01\x12\r\n\tLAST_KEYS\x10\x02\"H\n\tAuthority\x12\x13\n\x0b\x63\x65rtificate\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\t\x12\x19\n\x11\x63ross_certificate\x18\x03 \x01(\t\"\xce\x02\n\x06Record\x12\x0e\n\x06serial\x18\x01 \x01(\t\x12\"\n\x04kind\x18\x02 \x01(\x0e\x32\x14.rusdpki.Record.Kind\x12\x0c\n\x04user\x18\x03 \x01(\t\x12\x0e\n\x06issuer\x18\x04 \x01(\t\x12\x12\n\nexpires_at\x18\x05 \x01(\x03\x12\x12\n\nis_revoked\x18\x06 \x01(\x08\x12\x0e\n\x06holder\x18\x07 \x01(\t\x12\x13\n\x0bredeemed_by\x18\x08 \x01(\t\x12\x0b\n\x03key\x18\t \x01(\x0c\x12\x0c\n\x04\x66ile\x18\n \x01(\t\x12\x1d\n\x05place\x18\x0b \x01(\x0b\x32\x0e.rusdpki.Place\x12\x15\n\rauth_revision\x18\x0c \x01(\x04\x12\x19\n\x11removed_member_id\x18\r \x01(\x06\"9\n\x04Kind\x12\x08\n\x04USER\x10\x00\x12\x0b\n\x07MACHINE\x10\x01\x12\x0e\n\nINVITATION\x10\x02\x12\n\n\x06MEMBER\x10\x03\"=\n\x05Place\x12\x0f\n\x07version\x18\x01 \x01(\x04\x12\x11\n\tmember_id\x18\x02 \x01(\x06\x12\x10\n\x08peer_url\x18\x03 \x01(\t\"\x87\x01\n\x0cIssueRequest\x12\"\n\x04kind\x18\x01 \x01(\x0e\x32\x14.rusdpki.Record.Kind\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x12\n\npublic_key\x18\x03 \x01(\t\x12\x12\n\nlifetime_s\x18\x04 \x01(\x04\x12\r\n\x05hosts\x18\x05 \x03(\t\x12\x0e\n\x06holder\x18\x06 \x01(\t\"\xbd\x01\n\rIssueResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x1f\n\x06record\x18\x02 \x01(\x0b\x32\x0f.rusdpki.Record\x12\x13\n\x0b\x63\x65rtificate\x18\x03 \x01(\t\x12\n\n\x02\x63\x61\x18\x04 \x01(\t\x12\x18\n\x10peer_certificate\x18\x05 \x01(\t\x12\x0f\n\x07peer_ca\x18\x06 \x01(\t\x12\x11\n\tendpoints\x18\x07 \x03(\t\"\xf0\x01\n\x0bJoinRequest\x12\x0f\n\x07\x61ttempt\x18\x01 \x01(\x0c\x12\x10\n\x08peer_url\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x11\n\thost_name\x18\x04 \x01(\t\x12\x10\n\x08replaces\x18\x05 \x01(\t\x12\x17\n\x0fis_read_replica\x18\x06 \x01(\x08\x12\x17\n\nmay_remove\x18\x07 \x01(\x06H\x00\x88\x01\x01\x12\x14\n\x0cis_returning\x18\x08 \x01(\x08\x12\x12\n\ncluster_id\x18\t \x01(\x06\x12 \n\x07records\x18\n \x03(\x0b\x32\x0f.rusdpki.RecordB\r\n\x0b_may_remove\"\xf1\x01\n\x0cJoinResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x1d\n\x05state\x18\x02 \x01(\x0b\x32\x0e.rusdpki.State\x12\x0c\n\x04name\x18\x03 \x01(\t\x12%\n\x07members\x18\x04 \x03(\x0b\x32\x14.etcdserverpb.Member\x12\"\n\x04lost\x18\x05 \x01(\x0b\x32\x14.etcdserverpb.Member\x12\x13\n\x0bis_admitted\x18\x06 \x01(\x08\x12\x13\n\x0bunreachable\x18\x07 \x03(\t\x12\x11\n\tmember_id\x18\x08 \x01(\x06\"\r\n\x0bListRequest\"\xb6\x01\n\x0cListResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12 \n\x07records\x18\x02 \x03(\x0b\x32\x0f.rusdpki.Record\x12\x0f\n\x07issuers\x18\x03 \x03(\t\x12\x12\n\ngeneration\x18\x04 \x01(\r\x12\x10\n\x08unlisted\x18\x05 \x03(\t\x12\x1f\n\x17has_previous_version_ca\x18\x06 \x01(\x08\" \n\rRevokeRequest\x12\x0f\n\x07serials\x18\x01 \x03(\t\"S\n\x0eRevokeResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x13\n\x0bunconfirmed\x18\x02 \x03(\t\"#\n\rRotateRequest\x12\x12\n\ngeneration\x18\x01 \x01(\r\"Q\n\x0eRotateResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x11\n\tobstacles\x18\x02 \x03(\t\"d\n\x0bSyncRequest\x12\x0e\n\x06\x64igest\x18\x01 \x01(\x0c\x12\x1d\n\x05state\x18\x02 \x01(\x0b\x32\x0e.rusdpki.State\x12\x15\n\rknows_buckets\x18\x03 \x01(\x08\x12\x0f\n\x07\x62uckets\x18\x04 \x03(\r\"\x8e\x01\n\x0cSyncResponse\x12\x1d\n\x05state\x18\x01 \x01(\x0b\x32\x0e.rusdpki.State\x12\x18\n\x10outdated_clients\x18\x02 \x03(\t\x12\x0f\n\x07\x64igests\x18\x03 \x03(\x06\x12\x12\n\nis_partial\x18\x04 \x01(\x08\x12\x0c\n\x04time\x18\x05 \x01(\x01\x12\x12\n\nis_unsaved\x18\x06 \x01(\x08\x32\x9d\x02\n\x03Pki\x12\x36\n\x05Issue\x12\x15.rusdpki.IssueRequest\x1a\x16.rusdpki.IssueResponse\x12\x33\n\x04Join\x12\x14.rusdpki.JoinRequest\x1a\x15.rusdpki.JoinResponse\x12\x33\n\x04List\x12\x14.rusdpki.ListRequest\x1a\x15.rusdpki.ListResponse\x12\x39\n\x06Revoke\x12\x16.rusdpki.RevokeRequest\x1a\x17.rusdpki.RevokeResponse\x12\x39\n\x06Rotate\x12\x16.rusdpki.RotateRequest\x1a\x17.rusdpki.RotateResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -30,35 +30,35 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_AUTHORITY']._serialized_start=364
   _globals['_AUTHORITY']._serialized_end=436
   _globals['_RECORD']._serialized_start=439
-  _globals['_RECORD']._serialized_end=746
-  _globals['_RECORD_KIND']._serialized_start=689
-  _globals['_RECORD_KIND']._serialized_end=746
-  _globals['_PLACE']._serialized_start=748
-  _globals['_PLACE']._serialized_end=809
-  _globals['_ISSUEREQUEST']._serialized_start=812
-  _globals['_ISSUEREQUEST']._serialized_end=947
-  _globals['_ISSUERESPONSE']._serialized_start=950
-  _globals['_ISSUERESPONSE']._serialized_end=1139
-  _globals['_JOINREQUEST']._serialized_start=1142
-  _globals['_JOINREQUEST']._serialized_end=1382
-  _globals['_JOINRESPONSE']._serialized_start=1385
-  _globals['_JOINRESPONSE']._serialized_end=1626
-  _globals['_LISTREQUEST']._serialized_start=1628
-  _globals['_LISTREQUEST']._serialized_end=1641
-  _globals['_LISTRESPONSE']._serialized_start=1644
-  _globals['_LISTRESPONSE']._serialized_end=1826
-  _globals['_REVOKEREQUEST']._serialized_start=1828
-  _globals['_REVOKEREQUEST']._serialized_end=1860
-  _globals['_REVOKERESPONSE']._serialized_start=1862
-  _globals['_REVOKERESPONSE']._serialized_end=1945
-  _globals['_ROTATEREQUEST']._serialized_start=1947
-  _globals['_ROTATEREQUEST']._serialized_end=1982
-  _globals['_ROTATERESPONSE']._serialized_start=1984
-  _globals['_ROTATERESPONSE']._serialized_end=2065
-  _globals['_SYNCREQUEST']._serialized_start=2067
-  _globals['_SYNCREQUEST']._serialized_end=2167
-  _globals['_SYNCRESPONSE']._serialized_start=2170
-  _globals['_SYNCRESPONSE']._serialized_end=2312
-  _globals['_PKI']._serialized_start=2315
-  _globals['_PKI']._serialized_end=2600
+  _globals['_RECORD']._serialized_end=773
+  _globals['_RECORD_KIND']._serialized_start=716
+  _globals['_RECORD_KIND']._serialized_end=773
+  _globals['_PLACE']._serialized_start=775
+  _globals['_PLACE']._serialized_end=836
+  _globals['_ISSUEREQUEST']._serialized_start=839
+  _globals['_ISSUEREQUEST']._serialized_end=974
+  _globals['_ISSUERESPONSE']._serialized_start=977
+  _globals['_ISSUERESPONSE']._serialized_end=1166
+  _globals['_JOINREQUEST']._serialized_start=1169
+  _globals['_JOINREQUEST']._serialized_end=1409
+  _globals['_JOINRESPONSE']._serialized_start=1412
+  _globals['_JOINRESPONSE']._serialized_end=1653
+  _globals['_LISTREQUEST']._serialized_start=1655
+  _globals['_LISTREQUEST']._serialized_end=1668
+  _globals['_LISTRESPONSE']._serialized_start=1671
+  _globals['_LISTRESPONSE']._serialized_end=1853
+  _globals['_REVOKEREQUEST']._serialized_start=1855
+  _globals['_REVOKEREQUEST']._serialized_end=1887
+  _globals['_REVOKERESPONSE']._serialized_start=1889
+  _globals['_REVOKERESPONSE']._serialized_end=1972
+  _globals['_ROTATEREQUEST']._serialized_start=1974
+  _globals['_ROTATEREQUEST']._serialized_end=2009
+  _globals['_ROTATERESPONSE']._serialized_start=2011
+  _globals['_ROTATERESPONSE']._serialized_end=2092
+  _globals['_SYNCREQUEST']._serialized_start=2094
+  _globals['_SYNCREQUEST']._serialized_end=2194
+  _globals['_SYNCRESPONSE']._serialized_start=2197
+  _globals['_SYNCRESPONSE']._serialized_end=2339
+  _globals['_PKI']._serialized_start=2342
+  _globals['_PKI']._serialized_end=2627
 # @@protoc_insertion_point(module_scope)

@@ -51,7 +51,7 @@ class Authority(_message.Message):
     def __init__(self, certificate: _Optional[str] = ..., key: _Optional[str] = ..., cross_certificate: _Optional[str] = ...) -> None: ...
 
 class Record(_message.Message):
-    __slots__ = ("serial", "kind", "user", "issuer", "expires_at", "is_revoked", "holder", "redeemed_by", "key", "file", "place", "auth_revision")
+    __slots__ = ("serial", "kind", "user", "issuer", "expires_at", "is_revoked", "holder", "redeemed_by", "key", "file", "place", "auth_revision", "removed_member_id")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         USER: _ClassVar[Record.Kind]
@@ -74,6 +74,7 @@ class Record(_message.Message):
     FILE_FIELD_NUMBER: _ClassVar[int]
     PLACE_FIELD_NUMBER: _ClassVar[int]
     AUTH_REVISION_FIELD_NUMBER: _ClassVar[int]
+    REMOVED_MEMBER_ID_FIELD_NUMBER: _ClassVar[int]
     serial: str
     kind: Record.Kind
     user: str
@@ -86,7 +87,8 @@ class Record(_message.Message):
     file: str
     place: Place
     auth_revision: int
-    def __init__(self, serial: _Optional[str] = ..., kind: _Optional[_Union[Record.Kind, str]] = ..., user: _Optional[str] = ..., issuer: _Optional[str] = ..., expires_at: _Optional[int] = ..., is_revoked: _Optional[bool] = ..., holder: _Optional[str] = ..., redeemed_by: _Optional[str] = ..., key: _Optional[bytes] = ..., file: _Optional[str] = ..., place: _Optional[_Union[Place, _Mapping]] = ..., auth_revision: _Optional[int] = ...) -> None: ...
+    removed_member_id: int
+    def __init__(self, serial: _Optional[str] = ..., kind: _Optional[_Union[Record.Kind, str]] = ..., user: _Optional[str] = ..., issuer: _Optional[str] = ..., expires_at: _Optional[int] = ..., is_revoked: _Optional[bool] = ..., holder: _Optional[str] = ..., redeemed_by: _Optional[str] = ..., key: _Optional[bytes] = ..., file: _Optional[str] = ..., place: _Optional[_Union[Place, _Mapping]] = ..., auth_revision: _Optional[int] = ..., removed_member_id: _Optional[int] = ...) -> None: ...
 
 class Place(_message.Message):
     __slots__ = ("version", "member_id", "peer_url")

@@ -155,7 +155,7 @@ def for_previous_version(state: pb.State) -> pb.State:
     for generation in known.generations:
         generation.ClearField("phase")
     for record in known.records:
-        for name in ("key", "file", "place", "auth_revision"):
+        for name in ("key", "file", "place", "auth_revision", "removed_member_id"):
             record.ClearField(name)
     return known
 

@@ -349,7 +349,9 @@ class Membership:
         action = change.action
         id_ = change.member.ID
         if (invited := self._invited_member(change)) is not None:
-            return self._forget_superseded(invited.peerURLs)
+            for callback in self.on_retired:
+                callback(invited)
+            return [*self._forget_superseded(invited.peerURLs), *self._forget_keys([id_])]
         if action == MemberAction.REMOVE:
             removed = self.members.pop(id_)
             urls = removed.peerURLs

@@ -145,6 +145,63 @@ def test_removed_machines_stay_out():
     play(script)
 
 
+def recover_without(year, site, *lost):
+    for each in lost:
+        year.driver.kill(each)
+    year.driver.sleep(6.0)
+    assert recover(year, site).ok
+    assert year.wait_until(lambda: year.write(site))
+
+
+def remove(year, console, site):
+    return year.rusd(console, "ctl", "member", "remove", f"{read_machine(site.pki).own.ID:x}")
+
+
+def test_absent_machine_holds_up_a_rotation_until_its_removal_ends_its_access():
+    def script(year, m1, m2, m3):
+        recover_without(year, m1, m2, m3)
+        year.boot(m2)
+        year.driver.sleep(15.0)
+        rotation = year.rusd(m1, "cert", "rotate-ca", "--wait=1s")
+        assert "m3 has not returned" in rotation.stdout + rotation.stderr
+        assert remove(year, m1, m3).ok
+        year.driver.isolate(m3)
+        assert recover(year, m3).ok
+        year.driver.end_faults()
+        year.driver.sleep(15.0)
+        assert quarantines(m1) == [0]
+        assert year.write(m1)
+        assert year.rusd(m1, "cert", "rotate-ca").ok
+
+    play(script)
+
+
+def test_removed_machine_that_a_recovery_brings_back_is_reported():
+    def script(year, m1, m2, m3):
+        m4 = year.sites[3]
+        actions.join(year, m4)
+        year.heal()
+        year.driver.sleep(4.0)
+        for each in m4, m1:
+            year.driver.kill(each)
+        year.driver.sleep(8.0)
+        assert remove(year, m2, m4).ok
+        year.driver.sleep(3.0)
+        recover_without(year, m1, m2, m3)
+        year.boot(m4)
+        year.driver.sleep(15.0)
+        year.boot(m2)
+        year.boot(m3)
+        year.driver.sleep(20.0)
+        complaint = year.driver.complaint(m1)
+        assert "m4 was removed" in complaint
+        (remedy,) = [x for x in year.advice(complaint) if "remove" in x[0]]
+        assert year.rusd(m1, "ctl", "member", "remove", remedy[1]).ok
+        assert "was removed" not in year.driver.complaint(m1)
+
+    play(script)
+
+
 @pytest.mark.interpreted
 @pytest.mark.parametrize("serves_on", [False, True])
 def test_stray_recovery_replaces_a_quorum_only_if_that_has_not_served_on(serves_on):

@@ -51,13 +51,24 @@ class HolderTracker:
                 self._move(
                     record, member.ID, record.place.peer_url if is_there else member.peerURLs[0]
                 )
-        self._find_unlisted(is_complete=not self._without_records(flagged=False))
+        # A learner is never from a restore, so its machine's place is known, if it has a machine.
+        self._find_unlisted(
+            is_complete=all(x.isLearner for x in self._without_records(flagged=False))
+        )
 
     def findings(self) -> Iterator[Finding]:
         """Reports what a former machine could still use."""
         ledger = self._ledger
         machines = ledger.machine_records.values()
         has_former = ledger.unlisted or any(x.is_revoked and x.file == "peer" for x in machines)
+        for member in self._returned_members():
+            yield Finding(
+                DoctorCheck.CERTIFICATES,
+                Severity.CRITICAL,
+                f"{display_name(member)} was removed, but a recovery that had missed the removal "
+                "has made it a member again",
+                f"Run `rusd ctl member remove {member.ID:x}`",
+            )
         for member in self._without_records(flagged=True) if has_former else ():
             yield Finding(
                 DoctorCheck.CERTIFICATES,
@@ -76,6 +87,15 @@ class HolderTracker:
                 "because their keys are not recorded",
                 "Run `rusd cert rotate-ca`",
             )
+
+    def _returned_members(self) -> list[Member]:
+        """Returns the members whose machines were removed in a history that was given up."""
+        returned = {
+            (each.place.member_id, each.holder)
+            for each in self._ledger.machine_records.values()
+            if each.removed_member_id not in (0, each.place.member_id)
+        }
+        return [x for x in self._membership.members.values() if (x.ID, x.name) in returned]
 
     def _machine_records(self) -> list[pb.Record]:
         return [each for each in self._ledger.machine_records.values() if not each.is_revoked]
@@ -102,16 +122,17 @@ class HolderTracker:
             self._ledger.add(pb.Record(serial=record.serial, place=place))
 
     def _find_unlisted(self, *, is_complete: bool) -> None:
-        """Unless each member's machine is known (`is_complete`), a machine without a place may be
-        one of them. Only one whose ID was removed is unlisted then.
+        """Unless each voter's machine is known (`is_complete`), a machine without a place may be
+        one of them. It is then unlisted only if it already was, or if its ID was removed.
         """
         membership = self._membership
+        known = self._ledger.unlisted
         expected = {url for x in membership.awaiting_replacement.values() for url in x.peerURLs}
         expected.update(url for x in membership.resolution.superseded for url in x.peer_urls)
         unlisted = frozenset(
             each.serial
             for each in self._machine_records()
-            if (is_complete or each.place.member_id in membership.removed)
+            if (is_complete or each.serial in known or each.place.member_id in membership.removed)
             and self._member_at(each.place) is None
             and each.place.peer_url not in expected
             and each.key not in self._keeper.own_keys
@@ -130,6 +151,8 @@ class HolderTracker:
             place = record.place
             return place.member_id == member.ID or (is_new and place.peer_url in member.peerURLs)
 
+        machine = [each.serial for each in self._machine_records() if is_held(each)]
+        self._ledger.add(*(pb.Record(serial=x, removed_member_id=member.ID) for x in machine))
         self._revoke(is_held)
 
     def _revoke_user(self, name: str) -> None:

@@ -12,6 +12,7 @@ from typing import Final
 from rusd.extensions.pki.expiry import holder_of, renewal_advice, revoke_command
 from rusd.extensions.pki.keeper import StateKeeper
 from rusd.extensions.pki.sync import LedgerSync, Responses, is_complete
+from rusd.maintenance.diagnostics import display_name
 from rusd.pb import pki_pb2 as pb
 from rusd.pki import state as pki
 from rusd.pki.state import PkiError
@@ -92,6 +93,12 @@ class Rotation:
             if (each.file, each.issuer) == ("peer", signing)
         }
         needs_keys = phase == pb.Generation.LAST_KEYS and self._ledger.cas.requires_records
+        for entry in self._membership.resolution.superseded:
+            if entry.is_recovery:
+                yield (
+                    f"{display_name(entry.member)} has not returned since the cluster's recovery: "
+                    f"start it, or run `rusd ctl member remove {entry.member.ID:x}`"
+                )
         for member in self._membership.members:
             name = self._sync.name_of(member)
             response = responses.get(member)

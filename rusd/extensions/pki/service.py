@@ -133,6 +133,9 @@ class PkiService:
             if grants and (caller != pki.ROOT_USER or self._has_foreign_ca(client.remote)):
                 client.fail(tag, _ROOT_CERTIFICATE_NEEDED)
                 return
+            # Safety: such a CA could also sign the name of an open invitation.
+            if caller.startswith(INVITATION_PREFIX) and self._has_foreign_ca(client.remote):
+                caller = ""
             cancel_with_call(self._tasks.start(respond(client, tag, caller, request)), client, tag)
 
         handler = each_request(request_type.FromString, handle)

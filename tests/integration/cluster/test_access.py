@@ -15,6 +15,7 @@ from rusd.pb import pki_pb2 as pb
 from rusd.pki import state as pki
 from rusd.pki.authority import CertificateAuthority, Credential, generate_key
 from rusd.pki.directory import PkiDirectory
+from rusd.pki.token import parse_token
 from tests.support.cluster.setup import TIMEOUT_S, Machine, machines
 from tests.support.members import wait_for
 
@@ -108,6 +109,29 @@ def test_forced_new_cluster_admits_none_of_the_machines_left_behind(tmp_path: Pa
         assert re.search(r"peer port of m2 .* no member", m1.rusd("cert", "list"))
 
 
+def test_machine_that_a_restore_has_left_out_stays_out_beside_a_new_learner(tmp_path: Path) -> None:
+    with machines(tmp_path, 3) as (m1, m2, new):
+        m1.init("--name=m1")
+        m2.join(m1.invite(), "--name=m2")
+        m1.rusd("ctl", "snapshot", "save", "backup.db")
+        m2.kill()
+        m1.kill()
+        data = m1.directory / "data"
+        shutil.rmtree(data)
+        # The machine's record would keep a cluster of one from serving beside the others.
+        (m1.pki / "machine.json").unlink()
+        m1.rusd(
+            *("snapshot", "restore", "backup.db", "--name=m1", f"--data-dir={data}"),
+            f"--initial-cluster=m1={m1.peer_url}",
+            f"--initial-advertise-peer-urls={m1.peer_url}",
+        )
+        m1.restart()
+        m1.rusd("ctl", "member", "add", "new", "--learner", f"--peer-urls={new.peer_url}")
+        m1.kill()
+        m1.restart()
+        assert not admits(m1, m2.pki / "root")
+
+
 def test_credentials_end_with_their_holders(tmp_path: Path) -> None:
     with machines(tmp_path, 2) as (m1, laptop):
         m1.init()
@@ -130,6 +154,13 @@ def test_credentials_end_with_their_holders(tmp_path: Path) -> None:
         wait_for(lambda: admits(m1, tmp_path / "root"), TIMEOUT_S, "the further CA")
         with connect(m1, tmp_path / "root") as root, pytest.raises(StatusError, match="own CA"):
             root.call(methods.ISSUE.path, b"", TIMEOUT_S)
+        # Nor must its certificate with the name of an open invitation.
+        invitation = parse_token(m1.invite()).certificate
+        company.issue(pki.common_name(invitation.subject)).write(tmp_path, "guest")
+        join = pb.JoinRequest(attempt=b"1", peer_url=laptop.peer_url).SerializeToString()
+        with connect(m1, tmp_path / "guest") as guest, pytest.raises(StatusError, match="a token"):
+            guest.call(methods.JOIN.path, join, TIMEOUT_S)
+        m1.rusd("cert", "revoke", pki.serial_of(invitation))
 
         assert "the certificate of alice expires" in m1.doctor()
         m1.rusd("cert", "issue", "alice")
