@@ -267,12 +267,14 @@ class LastDeletionRequest(_message.Message):
     def __init__(self, key: _Optional[bytes] = ..., range_end: _Optional[bytes] = ...) -> None: ...
 
 class LastDeletionResponse(_message.Message):
-    __slots__ = ("header", "revision_before")
+    __slots__ = ("header", "revision_before", "is_in_gap")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     REVISION_BEFORE_FIELD_NUMBER: _ClassVar[int]
+    IS_IN_GAP_FIELD_NUMBER: _ClassVar[int]
     header: _rpc_pb2.ResponseHeader
     revision_before: int
-    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., revision_before: _Optional[int] = ...) -> None: ...
+    is_in_gap: bool
+    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., revision_before: _Optional[int] = ..., is_in_gap: _Optional[bool] = ...) -> None: ...
 
 class LocalQuery(_message.Message):
     __slots__ = ("paths", "keys_at", "history", "last_deletion")

@@ -202,6 +202,46 @@ def test_removed_machine_that_a_recovery_brings_back_is_reported():
     play(script)
 
 
+def test_machine_that_has_moved_without_data_is_not_retired_by_a_recovery():
+    def script(year, m1, m2, m3):
+        place = m2.place
+        year.driver.kill(m3)
+        year.driver.kill(m2)
+        shutil.rmtree(m2.data)
+        actions.move(year, m2)
+        assert m2.place != place
+        recover_without(year, m1)
+        year.driver.sleep(15.0)
+        advice = year.advice(year.driver.complaint(m2))
+        assert ("move", f"--address={place[0]}", f"--peer-port={place[2]}") in advice
+        assert year.rusd(m2, *advice[0], f"--dir={m2.directory}").ok
+        year.heal()
+        assert year.members == [m1, m2, m3]
+
+    play(script)
+
+
+def test_reset_is_repeated_after_a_crash_at_each_step():
+    def script(year, m1, m2):
+        reset = ["reset", f"--dir={m2.directory}", "--yes"]
+        assert year.rusd(m2, "leave", f"--dir={m2.directory}").ok
+        year.driver.sleep(1.0)
+        assert year.write(m1)
+        copy = shutil.copytree(m2.directory, year.new_directory())
+        for step in count():
+            if year.driver.run_command(m2, reset, step).ok:
+                break
+            if read_machine(m2.pki).is_being_erased:
+                shutil.rmtree(m2.data / "member" / "wal", ignore_errors=True)
+                for each in m2.data.glob("member/keyspace*/MANIFEST*"):
+                    each.unlink()
+            assert year.driver.run_command(m2, reset, None).ok
+            shutil.copytree(copy, m2.directory, dirs_exist_ok=True)
+        assert step > 5
+
+    play(script, 2)
+
+
 @pytest.mark.interpreted
 @pytest.mark.parametrize("serves_on", [False, True])
 def test_stray_recovery_replaces_a_quorum_only_if_that_has_not_served_on(serves_on):

@@ -110,6 +110,13 @@ def _before_last_deletion(session: CommandSession, keys: KeyRange) -> int:
             "neither the history nor this member's local backups have a deletion of such a key "
             "without a lease: give --at, or --snapshot"
         )
+    if response.is_in_gap:
+        click.echo(
+            "Caution: the deletion itself was compacted before a backup had it. These are the keys "
+            f"of the last backup before it, at revision {response.revision_before}, and later "
+            "changes to them are lost.",
+            err=True,
+        )
     return response.revision_before
 
 

@@ -141,7 +141,7 @@ def _return(machine: Machine, record: MachineRecord, token: Token, request: Requ
     if is_foreign:
         raise _other_cluster_error(machine)
     if not is_listed or call.cluster_id not in (0, joined.header.cluster_id):
-        raise _not_listed_error(machine)
+        raise _not_listed_error(machine, has_keys=stored is not None)
     if not joined.HasField("state"):
         if not machine.supervisor.is_running(settings) or stored is None:
             raise CommandError(
@@ -233,11 +233,13 @@ def _confirm_removal(machine: Machine, plan: pb.JoinResponse) -> None:
         )
 
 
-def _not_listed_error(machine: Machine) -> CommandError:
+def _not_listed_error(machine: Machine, *, has_keys: bool = True) -> CommandError:
+    # Without keys, `rusd reset` cannot prove that the cluster has the machine's data.
+    reset = machine.suggest("reset" if has_keys else "reset --erase-data")
     return CommandError(
         "this machine has been a member, but the token's cluster does not have that member: it "
         "was removed, or the cluster was restored without it. Nothing was changed. Run "
-        f"{machine.suggest('reset')}, and `rusd join` with an unused token"
+        f"{reset}, and `rusd join` with an unused token"
     )
 
 

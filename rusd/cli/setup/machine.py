@@ -106,11 +106,17 @@ class Request:
 
     def place(self, default: Place) -> Place:
         """Returns the requested place, with what is missing from `default`."""
-        return Place(
+        place = Place(
             self.address or default.address,
             self.client_port or default.client_port,
             self.peer_port or default.peer_port,
         )
+        if place.client_port == place.peer_port:
+            raise CommandError(
+                f"--client-port and --peer-port would both be {place.peer_port}, and nothing was "
+                "changed. Choose two different ports"
+            )
+        return place
 
 
 @dataclass(frozen=True, slots=True)

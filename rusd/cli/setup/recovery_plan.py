@@ -195,6 +195,7 @@ def describe_plan(situation: Situation, backup: Backup | None, end: Position | N
         )
         lines += (f"LOST: {each}." for each in backup.losses)
         lines.append("This machine's data moves to quarantine. Certificates and settings stay.")
+        lines += [f"{backup.advice}."] if backup.advice else []
     elif situation.stored.membership.cluster_id != situation.identity.cluster_id:
         lines.append("Caution: that data has another cluster ID than this machine had.")
     responding = {each.urls for each in situation.survey.replies}

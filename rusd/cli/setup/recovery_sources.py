@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Final
 
 from rusd.backup.local_backups import export_local_backup, list_local_backups
 from rusd.backup.reader import BackupReader, DigestError
@@ -18,6 +19,10 @@ from rusd.runtime.files import is_directory
 from rusd.runtime.time_format import format_local_time
 from rusd.storage.quarantine import quarantine_dirs
 
+_EXACT_ADVICE: Final = (
+    "While the cluster has a quorum, `rusd ctl restore --at` puts the keys back to the exact point"
+)
+
 
 @dataclass(frozen=True, slots=True)
 class Backup:
@@ -30,6 +35,8 @@ class Backup:
     """Its Unix time; 0 if that is unknown."""
     losses: tuple[str, ...] = ()
     """What is missing from it, because its source is corrupt."""
+    advice: str = ""
+    """A way to lose less, for the plan."""
     find_mismatch: Callable[[Path], str] = lambda _: ""
     """Returns how a restored data directory differs from what the backup promises, if it does."""
 
@@ -109,7 +116,8 @@ def _open_local_backup(data_dir: Path, at: str, scratch: Path) -> Iterator[Backu
     if not earlier:
         raise CommandError(
             f"the cluster has no archive, and this machine has no local backup as early as {at}. "
-            "Nothing was changed. Choose a later point or another machine, or give a snapshot"
+            "Nothing was changed. Choose a later point or another machine, or give a snapshot. "
+            f"{_EXACT_ADVICE}"
         )
     chosen = max(earlier, key=lambda each: (each.time, each.revision))
     file = scratch / "backup.db"
@@ -118,4 +126,5 @@ def _open_local_backup(data_dir: Path, at: str, scratch: Path) -> Iterator[Backu
     except ExportError as error:
         raise CommandError(f"{chosen.path}: {error}") from None
     with open_file(file) as backup:
-        yield replace(backup, name=f"the last local backup up to {at}", saved_at=chosen.time)
+        name = f"the last local backup up to {at}"
+        yield replace(backup, name=name, saved_at=chosen.time, advice=_EXACT_ADVICE)

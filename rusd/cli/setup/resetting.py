@@ -39,7 +39,8 @@ def reset_machine(machine: Machine, *, is_sure: bool = False, erases_data: bool 
             return
         # Without a configuration, nothing shows that a data directory is this machine's.
         settings = machine.stored_settings() if machine.is_set_up else {}
-        risk = _find_risk(machine, settings) if settings else ""
+        is_guarded = bool(settings) and not machine.record().is_being_erased
+        risk = _find_risk(machine, settings) if is_guarded else ""
         if risk and not erases_data:
             raise CommandError(f"{risk}. Nothing was changed. To erase it anyway, add --erase-data")
         names = _own_contexts(machine)
@@ -62,7 +63,7 @@ def reset_machine(machine: Machine, *, is_sure: bool = False, erases_data: bool 
         if not answer:
             raise CommandError("nothing was changed" + ": to confirm, add --yes" * (answer is None))
         # The operator may have taken long, so the plan applies only if it is still as shown.
-        if settings and not is_sure and not risk and (risk := _find_risk(machine, settings)):
+        if is_guarded and not is_sure and not risk and (risk := _find_risk(machine, settings)):
             raise CommandError(f"{risk}. Nothing was changed")
         _erase_all(machine, settings, names)
     host.echo("This machine is new again. `rusd init` or `rusd join` sets it up.")
@@ -122,6 +123,9 @@ def _erase_all(machine: Machine, settings: Mapping[str, str], context_names: lis
         machine.supervisor.disable(settings)
     machine.host.before_change(pki_dir / MACHINE_FILE)
     retire_machine(pki_dir)
+    record = machine.record()
+    record.is_being_erased = True
+    machine.write_record(record)
     # The member may have added files while it stopped, so they are listed again.
     for path in _data_paths(settings):
         _erase(machine, path)

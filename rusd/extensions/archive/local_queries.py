@@ -29,8 +29,7 @@ def respond(message: bytes) -> bytes:
         return _keys_at(paths[0], query.keys_at).SerializeToString()
     if query.HasField("history"):
         return _history(paths, query.history).SerializeToString()
-    revision = _before_last_deletion(paths, query.last_deletion)
-    return pb.LastDeletionResponse(revision_before=revision).SerializeToString()
+    return _last_deletion(paths, query.last_deletion).SerializeToString()
 
 
 @contextmanager
@@ -82,8 +81,10 @@ def _events(paths: Sequence[Path], key: bytes, before: int) -> Iterator[Event]:
                     yield Event(kv=each.load(backend))
 
 
-def _before_last_deletion(paths: Sequence[Path], request: pb.LastDeletionRequest) -> int:
-    """Returns the last known revision before a key without a lease was deleted; 0 for none.
+def _last_deletion(
+    paths: Sequence[Path], request: pb.LastDeletionRequest
+) -> pb.LastDeletionResponse:
+    """Returns the last known revision before a key without a lease was deleted.
 
     `paths` begin with the current database. Keys with leases are left out, because their routine
     expiry would hide the deletion that the caller wants to undo.
@@ -109,6 +110,6 @@ def _before_last_deletion(paths: Sequence[Path], request: pb.LastDeletionRequest
                     if is_deleted and each.ended_at - 1 > found and not each.load(backend).lease:
                         found = each.ended_at - 1
             if found:
-                return found
+                return pb.LastDeletionResponse(revision_before=found, is_in_gap=found == revision)
             searched_from = compacted
-    return 0
+    return pb.LastDeletionResponse()

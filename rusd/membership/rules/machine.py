@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+from rusd.config.url import parse_url
 from rusd.membership.local import (
     DataDirState,
     Force,
@@ -110,4 +111,14 @@ def decide_unlisted_machine(facts: Facts, machine: MachineRecord) -> Retire | Wa
                 f"run `{update}`",
                 needs_attention=True,
             )
+        for entry in reply.state.superseded:
+            if entry.is_recovery and machine.own.ID == entry.member.ID:
+                url = parse_url(entry.peer_urls[0])
+                flags = {"address": url.host, "peer-port": str(url.port)}
+                return Wait(
+                    "the recovered cluster expects this machine at its previous address. Run "
+                    f"`{format_command('rusd move', flags=flags)}` or, if that address is gone, "
+                    "`rusd reset` and `rusd join`",
+                    needs_attention=True,
+                )
     return Retire()

@@ -7,7 +7,7 @@ import pytest
 
 from rusd.backup.local_backups import list_local_backups
 from tests.support.cluster.setup import TIMEOUT_S, machines
-from tests.support.members import wait_for
+from tests.support.members import rusd_command, wait_for
 
 pytestmark = pytest.mark.extensions
 
@@ -29,7 +29,10 @@ def test_one_command_undoes_a_compacted_deletion(tmp_path: Path) -> None:
         assert "/app/a" in m1.rusd("ctl", "diff", "--from=2", "/app/")
         assert "revisions 1 to 2" in m1.rusd("ctl", "get", "--at=3", "/app/a", code=1)
         assert "give --at" in m1.rusd("ctl", "restore", "--deleted", "--yes", "other", code=1)
-        assert "restored 1 key" in m1.rusd("ctl", "restore", "--deleted", "--yes", "/app/")
+        restore = *rusd_command(), "ctl", "restore", "--deleted", "--yes", "/app/"
+        output = m1.run("sh", "-c", '"$@" 2>&1', "sh", *restore)
+        assert "restored 1 key" in output
+        assert "later changes to them are lost" in output
         assert m1.rusd("ctl", "get", "/app/a") == "/app/a\nprecious\n"
         assert "percentage" in m1.rusd("config", "set", "local-backup-share", "5", code=1)
         assert "is now 5%" in m1.rusd("config", "set", "local-backup-share", "5%")

@@ -127,6 +127,8 @@ def test_machines_move_one_at_a_time(three: list[Machine], tmp_path: Path) -> No
     assert "not an address of this machine" in m2.local("move", "--address=192.0.2.1", code=1)
     taken = m1.peer_url.rpartition(":")[2]
     assert "m1 has the address" in m2.local("move", f"--peer-port={taken}", code=1)
+    own = m2.url.rpartition(":")[2]
+    assert "two different ports" in m2.local("move", f"--peer-port={own}", code=1)
     assert config.read_text() == before
 
     # A copy of a running member's machine must neither take its place nor remove it.

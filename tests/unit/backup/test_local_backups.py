@@ -279,6 +279,7 @@ async def test_compacted_history_is_read_from_backups_or_rejected(tmp_path: Path
         await put(member, b"deleted", b"old")
         deleted = await delete(member, b"deleted")
         assert await before_last_deletion(b"deleted") == deleted - 1
+        assert not (await member.request(pb.LastDeletionRequest(key=b"deleted"))).is_in_gap
         await member.request(rpc.LeaseGrantRequest(ID=1, TTL=60))
         await put(member, b"leased", lease=1)
         end = await delete(member, b"leased")
