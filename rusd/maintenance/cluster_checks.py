@@ -400,7 +400,7 @@ def _check_members(
         if not each.HasField("status"):
             remedy = "Start it and check its log"
             if can_commit:
-                remedy += ", or remove it with `rusd ctl member remove`"
+                remedy += f", or remove it with `rusd ctl member remove {each.member.ID:x}`"
             if "pki" in responder_state(view).report.extensions:
                 remedy += ". If its keys are outdated, run `rusd invite`, and `rusd join` there"
             message = f"does not respond ({each.error})"

@@ -86,7 +86,7 @@ _CLUSTER_FLAG_NAMES: Final = frozenset((*_CONNECTION_FLAG_NAMES, "password", "au
 CERT_COMMANDS: Final = "rusd cert [a-z-]+"
 _CLIENT_COMMANDS: Final = (
     "etcdctl|rusd (ctl|doctor|status|quota|standby|upgrade|invite|config|snapshot save|"
-    "archive status)|" + CERT_COMMANDS
+    "archive status|context export)|" + CERT_COMMANDS
 )
 """Matches the start of a command that takes the global flags."""
 

@@ -31,10 +31,12 @@ def renewal_advice(record: pb.Record) -> str:
     if record.kind == pb.Record.MEMBER:
         return f"`rusd cert member {quote_word(record.holder)} --host HOST` and install its files"
     if record.holder:
-        return f"`rusd context export {quote_word(record.holder)}` and import that file"
-    is_kubernetes = record.user == pki.KUBERNETES_USER
-    issue = "kubeadm" if is_kubernetes else f"issue {quote_word(record.user)}"
-    return f"`rusd cert {issue}` and install its files"
+        export = f"`rusd context export {quote_word(record.holder)}`"
+        return f"{export}, remove the old context, and import that file"
+    if record.user == pki.KUBERNETES_USER:
+        return "`rusd cert kubeadm` and install its files"
+    issue = f"`rusd cert issue {quote_word(record.user)}`"
+    return f"{issue}, with --browser if a browser uses it, and install its files"
 
 
 def revoke_command(record: pb.Record) -> str:
