@@ -171,9 +171,10 @@ def write_pending_resolution(data_dir: Path, pending: pb.Resolution) -> None:
 
 
 def _unexpired(entries: Iterable[pb.Superseded], now: float) -> list[pb.Superseded]:
-    # Safety: each entry is an operator's order, from `rusd conflict resolve`, to discard a member's
-    # data. It expires, because the member may have accepted writes that the operator never saw.
-    # A recovery's entry only invites, and `is_replaced_by_recovery` protects such writes.
-    return [
-        each for each in entries if each.is_recovery or abs(now - each.time) < _RESOLUTION_TTL_S
-    ]
+    def is_valid(entry: pb.Superseded) -> bool:
+        # Safety: an entry from `rusd conflict resolve` is an order to discard a member's data. It
+        # expires, because the member may have accepted writes that the operator never saw. A
+        # recovery's entry only invites, and `is_replaced_by_recovery` protects such writes.
+        return entry.is_recovery or abs(now - entry.time) < _RESOLUTION_TTL_S
+
+    return list(filter(is_valid, entries))

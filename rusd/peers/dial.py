@@ -60,9 +60,9 @@ async def dial(
             )
         else:
             await connect(lambda: connection, address, port, timeout_s, source)
+        status = connection.key_status
         # Safety: a response to a non-member's call is believed for its certificate. An unlisted
         # machine is still heard, because it may serve a conflicting history.
-        status = connection.key_status
         if hello.purpose == ConnectionType.ASK and status not in _HEARD:
             raise TlsHandshakeError(f"{url}: {status.value}")
         try:

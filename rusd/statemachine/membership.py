@@ -332,8 +332,10 @@ class Membership:
         """Returns the member that `change` removes, if it has yet to return after a recovery."""
         if change.action != MemberAction.REMOVE or change.member.ID in self.members:
             return None
-        invited = (each.member for each in self.resolution.superseded if each.is_recovery)
-        return next((each for each in invited if each.ID == change.member.ID), None)
+        for entry in self.resolution.superseded:
+            if entry.is_recovery and entry.member.ID == change.member.ID:
+                return entry.member
+        return None
 
     def _check_peer_urls(self, member: Member) -> None:
         urls = set(member.peerURLs)

@@ -126,11 +126,11 @@ def _recover(
     except OSError as error:
         raise CommandError(f"cannot prepare the data, and nothing was changed: {error}") from None
 
-    # Safety: the plan applies only to what was shown, and the operator may have taken long.
     latest = Situation.find(machine, settings)
     if wants_newest:
         refuse_loss(machine, latest, backup)
     has_healed = wants_newest and situation.survey.members is None and latest.survey.members
+    # Safety: the plan applies only to what was shown, and the operator may have taken long.
     if has_healed or (latest.latest_recovery_us, latest.invited) != (
         situation.latest_recovery_us,
         situation.invited,
@@ -201,7 +201,8 @@ def _prepare(situation: Situation, backup: Backup | None, staged: StagedRestore)
     """Restores `backup` into `staged`, or else verifies this machine's data. Raises OSError."""
     if backup is None:
         # Safety: this data is about to replace every other copy.
-        return verify_data(Path(situation.config.data_dir))
+        verify_data(Path(situation.config.data_dir))
+        return
     identity = situation.identity
     membership = initial_membership(identity)
     # The former members' IDs show later that an older snapshot is from this cluster.
@@ -213,7 +214,6 @@ def _prepare(situation: Situation, backup: Backup | None, staged: StagedRestore)
         restore_staged(backup.reader, identity, staged, RevisionBump.from_flag(None), advance, rows)
     if mismatch := backup.find_mismatch(staged.directory):
         raise OSError(mismatch)
-    return None
 
 
 def _decide(
@@ -243,7 +243,7 @@ def _decide(
         resume=True,
         force_new_cluster=True,
         recovery_time_us=time_us,
-        # Safety: the revision is chosen now, and not at the member's start. Of two recoveries, the
+        # The revision is chosen now, and not at the member's start. Of two recoveries, the
         # one that wins then also has the higher revisions.
         min_revision=choose_revision(highest_seen, seconds),
         fixed_bump=1,

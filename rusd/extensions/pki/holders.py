@@ -142,13 +142,14 @@ class HolderTracker:
             self._keeper.on_trust_change()
 
     def _revoke_member(self, member: Member) -> None:
-        # Safety: a replayed removal must not revoke a successor with the same address or name.
         is_new = self._has_caught_up()
 
         def is_held(record: pb.Record) -> bool:
             if record.kind == pb.Record.MEMBER:
+                # Safety: a replayed removal must not revoke a successor with the same name.
                 return is_new and record.holder == member.name
             place = record.place
+            # Safety: a replayed removal must not revoke a successor with the same address.
             return place.member_id == member.ID or (is_new and place.peer_url in member.peerURLs)
 
         machine = [each.serial for each in self._machine_records() if is_held(each)]

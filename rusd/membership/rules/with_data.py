@@ -150,7 +150,7 @@ def decide_repeated_force(facts: Facts) -> Wait | None:
         urls in local.other_voters or urls not in local.summary.peers for urls in facts.contacts
     ):
         return None
-    # Safety: a voter that is only slow to boot must not be removed, so only an operator decides.
+    # A voter that is only slow to boot must not be removed, so only an operator decides.
     return Wait(
         "waiting for another voter, because --force-new-cluster was already applied. "
         f"{force_again_advice(facts.config)}, but only if the others are permanently lost",
