@@ -30,7 +30,9 @@ def test_each_flag_accepts_its_default(name: str) -> None:
     text = FLAGS[name].default.replace("${name}", "default")
     text = text.replace("${initial-advertise-peer-urls}", "http://localhost:2380")
     loaded = load_config(ADVERTISE_FLAG, f"--{name}={text}")
-    assert loaded._replace(notices=()) == DEFAULTS
+    # A retention of 0 that is given overrides the hour that `rusd init` would choose.
+    assert loaded.has_retention_flag == (name == "auto-compaction-retention")
+    assert loaded._replace(notices=(), has_retention_flag=False) == DEFAULTS
 
 
 def test_data_directory_and_initial_cluster_follow_the_name() -> None:
