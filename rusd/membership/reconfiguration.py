@@ -248,7 +248,9 @@ class MembershipChanger:
 
     def _has_caught_up(self, id_: int) -> bool:
         progress = self._replica.raw.progress()
-        return progress[id_].match >= _MIN_CAUGHT_UP_FRACTION * progress[self._replica.id].match
+        # A leader that has just been removed has no progress of its own.
+        own = progress.get(self._replica.id)
+        return own is not None and progress[id_].match >= _MIN_CAUGHT_UP_FRACTION * own.match
 
     async def replace(self, lost: Member, public_key: bytes = b"") -> list[Member]:
         """Removes a member that has lost its data, and adds a learner with the same peer URLs.

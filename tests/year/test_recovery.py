@@ -221,6 +221,20 @@ def test_machine_that_has_moved_without_data_is_not_retired_by_a_recovery():
     play(script)
 
 
+def test_leader_is_removed_beside_a_learner():
+    def script(year, *voters):
+        actions.join(year, year.sites[3])
+        year.heal()
+        leader = next(
+            x for x in voters if year.driver.members[x.name].member.consensus.replica.is_leader
+        )
+        changer = year.driver.members[leader.name].member.consensus.membership_changer
+        assert remove(year, leader, leader).ok
+        assert not changer.is_healthy(read_machine(year.sites[3].pki).own.ID)
+
+    play(script)
+
+
 def test_reset_is_repeated_after_a_crash_at_each_step():
     def script(year, m1, m2):
         reset = ["reset", f"--dir={m2.directory}", "--yes"]
