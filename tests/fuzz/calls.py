@@ -107,6 +107,9 @@ class ValuePool:
 
 
 _POOL_BY_FIELD: Final = {
+    "ConfigSetRequest.name": "texts",
+    "ConfigSetRequest.value": "texts",
+    "ConfigUnsetRequest.name": "texts",
     "range_end": "range_ends",
     "key": "keys",
     "value": "values",

@@ -396,7 +396,12 @@ class Year:
         known = {url for each in read_machine(site.pki).others for url in each.peerURLs}
         ca = (site.pki / "peer-ca.crt").read_bytes()
         can_reach = any(
-            each.peer_url in known and (each.pki / "peer-ca.crt").read_bytes() == ca
+            each.peer_url in known
+            and (each.pki / "peer-ca.crt").read_bytes() == ca
+            # A machine does not believe one whose keys were recorded after it had left.
+            and (
+                not self.driver.is_simulated or self.driver.admits_peer(site, each.pki / "peer.crt")
+            )
             for each in self.members
         )
         asks = ("reset",) in self.advice(complaint)

@@ -120,16 +120,17 @@ def move_leader(session: CommandSession, args: tuple[str, ...]) -> None:
     except ValueError as error:
         raise bad_arguments_error(f"{error}{UNKNOWN_NAME_HINT}") from None
     endpoints = list(session.settings.endpoints)
+    failure = None
     for endpoint in endpoints:
         (status,) = call_each_endpoint(
             session, [endpoint], lambda client: client.call(STATUS, rpc.StatusRequest())
         )
         if isinstance(status, CtlRequestError):
-            raise status
-        if (leader := status.leader) == status.header.member_id:
+            failure = failure or status
+        elif (leader := status.leader) == status.header.member_id:
             break
     else:
-        raise bad_arguments_error(f"no leader endpoint given at [{' '.join(endpoints)}]")
+        raise failure or bad_arguments_error(f"no leader endpoint given at [{' '.join(endpoints)}]")
     request = rpc.MoveLeaderRequest(targetID=target)
     (moved,) = call_each_endpoint(
         session, [endpoint], lambda client: client.call(MOVE_LEADER, request)

@@ -170,7 +170,7 @@ def test_commands_that_doctor_recommends_remove_its_findings(tmp_path: Path) -> 
 
         absent = rpc.MemberAddRequest(peerURLs=["http://127.0.0.1:1"], isLearner=True)
         added = call_member(member, absent, rpc.MemberAddResponse).member
-        follow("members", "member remove", f"{added.ID:x}")
+        follow("members", f"member remove {added.ID:x}")
 
 
 def test_doctor_detects_two_clusters(tmp_path: Path) -> None:

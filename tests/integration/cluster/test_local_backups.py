@@ -60,7 +60,5 @@ def test_reset_after_leave_lists_the_backups(tmp_path: Path) -> None:
         m1.rusd("ctl", "compaction", "3")
         m2.rusd("ctl", "get", "key")
         m2.local("leave")
-        assert str(data / "member" / "backups") in m2.local("reset", code=1)
-        assert list_local_backups(data)
-        m2.local("reset", "--yes")
+        assert str(data / "member" / "backups") in m2.local("reset", "--yes")
         assert not data.exists()

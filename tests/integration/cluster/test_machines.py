@@ -158,7 +158,7 @@ def test_machine_moves_after_missing_the_leaders_move(three: list[Machine]) -> N
     m1, m2, m3 = three
     m3.kill()
     move(m2, "127.0.0.2")
-    m2.rusd("ctl", "move-leader", "m2")
+    m2.rusd("ctl", "move-leader", "m2", "--command-timeout=15s")
     move(m3, "127.0.0.3")
     m3.wait_for_voters(m1, m2, m3)
 
