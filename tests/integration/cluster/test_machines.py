@@ -13,7 +13,7 @@ from rusd.pb.machine_pb2 import MachineRecord
 from rusd.pki.authority import CertificateAuthority
 from rusd.pki.directory import PkiDirectory
 from tests.support.cluster.setup import TIMEOUT_S, Machine, machines
-from tests.support.members import free_ports, wait_for
+from tests.support.members import free_ports, rusd_command, wait_for
 
 pytestmark = pytest.mark.extensions
 
@@ -158,7 +158,8 @@ def test_machine_moves_after_missing_the_leaders_move(three: list[Machine]) -> N
     m1, m2, m3 = three
     m3.kill()
     move(m2, "127.0.0.2")
-    m2.rusd("ctl", "move-leader", "m2", "--command-timeout=15s")
+    # The command may first wait for m3, which its context still names.
+    m2.run("env", "ETCDCTL_COMMAND_TIMEOUT=20s", *rusd_command(), "ctl", "move-leader", "m2")
     move(m3, "127.0.0.3")
     m3.wait_for_voters(m1, m2, m3)
 
