@@ -94,18 +94,20 @@ class ArchiveQueryService:
 
     def _keys_at(self, call: Call[pb.KeysAtRequest]) -> Steps[bytes]:
         """Returns a key range as of a past time or revision."""
+        request = call.request
+        message = call.message
 
         async def query() -> bytes:
-            if not (self._local.backups and call.request.HasField("at")):
-                return await self._query_archive(QUERY_KEYS_AT, call.message)
+            if not (self._local.backups and request.HasField("at")):
+                return await self._query_archive(QUERY_KEYS_AT, message)
             reasons = []
             if self._query_client.has_archive:
                 try:
-                    return await self._query_archive(QUERY_KEYS_AT, call.message)
+                    return await self._query_archive(QUERY_KEYS_AT, message)
                 except QueryError as error:
                     reasons.append(str(error))
             try:
-                return await self._local_keys_at(call.request)
+                return await self._local_keys_at(request)
             except QueryError as error:
                 raise QueryError("; ".join([*reasons, str(error)])) from None
 
@@ -160,6 +162,7 @@ class ArchiveQueryService:
 
     def _last_deletion(self, call: Call[pb.LastDeletionRequest]) -> Steps[bytes]:
         """Returns the revision before the last deletion in a key range."""
+        search = pb.LocalQuery(last_deletion=call.request)
 
         async def query() -> bytes:
             # A search keeps a checkpoint on the disk, so searches must not pile up.
@@ -167,7 +170,7 @@ class ArchiveQueryService:
                 raise QueryError("another search for a deletion is running: try again later")
             async with self._search_lock, self._local.current_checkpoint() as current:
                 paths = [current, *(each.path for each in reversed(self._local.backups))]
-                return await self._query_local(pb.LocalQuery(last_deletion=call.request), paths)
+                return await self._query_local(search, paths)
 
         payload = yield from self._run(call, query)
         return self._pipeline.header() + payload
@@ -185,7 +188,7 @@ class ArchiveQueryService:
         """Runs a query, and returns its serialized response.
 
         The query continues if its call is cancelled, because stopping the worker would fail other
-        queries.
+        queries. So it must not refer to the call, and neither must its error, by a traceback.
         """
 
         async def run(done: Callable[[bytes | Exception], None]) -> None:
@@ -193,6 +196,8 @@ class ArchiveQueryService:
                 done(await query())
             except (QueryError, OSError) as error:
                 done(RejectedError(Status(Code.FAILED_PRECONDITION, f"rusd: {error}")))
+            except RejectedError as error:
+                done(error.with_traceback(None))
             except Exception as error:
                 done(error)
 
