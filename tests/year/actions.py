@@ -80,7 +80,8 @@ def join(year, site, *_, replaces=None):
     outcome = year.rusd(site, "join", token, *_setup_flags(site), *flags, must_work=is_plain)
     if model.tokens[token] not in (None, site):
         # On a machine that is listed already, the command needs no token to succeed.
-        is_admitted = outcome.ok and model.is_member[site.name].is_surely(False)
+        is_confirmed = outcome.ok and "it is unconfirmed" not in outcome.stdout
+        is_admitted = is_confirmed and model.is_member[site.name].is_surely(False)
         require(not is_admitted, site, "has joined with the token of", model.tokens[token])
         return
     if outcome.ok and model.is_member[site.name].is_surely(False):

@@ -221,6 +221,26 @@ def test_machine_that_has_moved_without_data_is_not_retired_by_a_recovery():
     play(script)
 
 
+def test_two_voters_do_not_move_at_once():
+    def script(year, m1, m2, m3):
+        assert year.rusd(m1, "leave", f"--dir={m1.directory}").ok
+        year.heal()
+        follower, leader = sorted(
+            (m2, m3), key=lambda x: year.driver.members[x.name].member.consensus.replica.is_leader
+        )
+        year.is_calm = False
+        place = leader.place
+        actions.move(year, follower)
+        actions.move(year, leader)
+        assert leader.place == place
+        year.heal()
+        actions.move(year, leader)
+        assert leader.place != place
+        year.heal()
+
+    play(script)
+
+
 def test_leader_is_removed_beside_a_learner():
     def script(year, *voters):
         actions.join(year, year.sites[3])

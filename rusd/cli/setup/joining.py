@@ -120,6 +120,8 @@ def _return(machine: Machine, record: MachineRecord, token: Token, request: Requ
                 raise _not_listed_error(machine)
             founding.restore_context(machine)
             machine.host.echo(f"This machine is already set up, in {machine.config_file}.")
+            if survey.members is None:
+                machine.host.echo("No quorum responds, so it is unconfirmed that it is a member.")
             return
     anchor, local_address = _find_cluster(machine, token)
     if machine.is_set_up:

@@ -53,7 +53,7 @@ def move_machine(machine: Machine, request: Request) -> None:
                 f"Start the other members. If they have moved too, run `{update}` on one of them"
             )
         if not record.is_moving and _has_address(machine, before.initial_advertise_peer_urls):
-            _check_others_stay(survey, record.others)
+            _check_others_stay(survey, survey.members or record.others)
         machine.supervisor.stop(stored)
         record = machine.record()
         record.is_moving = True
@@ -88,10 +88,11 @@ def _check_others_stay(survey: Survey, known: Sequence[Member]) -> None:
 
     A silent member may be moving too, and two members that have both moved cannot find each other.
     """
-    voters = [each for each in known if not each.isLearner]
+    voters = [each for each in known if not each.isLearner and each != survey.own]
     responding = {each.state.member_id for each in survey.replies}
     silent = [display_name(each) for each in voters if each.ID not in responding]
-    if survey.members is None and 2 * len(silent) > len(voters):
+    # A leader that has just lost its quorum still reports one, so only the responses count.
+    if 2 * len(silent) > len(voters):
         raise CommandError(
             f"the cluster has no quorum, and {' and '.join(silent)} cannot be reached. Nothing was "
             "changed. Start the other members, or let their moves finish, and repeat this command"
