@@ -240,6 +240,10 @@ class Year:
         if len(self.voters) < count - 1 + count % 2 or not (revision := self.write(site)):
             return False
         self.driver.sleep(0.05)
+        # A rejoin removes its member for a moment, which must not pass for the final list.
+        later = self.driver.call(site, methods.MEMBER_LIST, request)
+        if later is None or later.members != listed.members:
+            return False
         return all(
             (header := self.read(site))
             and header.revision >= revision
