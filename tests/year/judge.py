@@ -24,7 +24,7 @@ _CRASH_RATE = 0.25
 _UNUSUAL_RATE = 0.15
 _SAME_MACHINE_RATE = 0.4
 """Most bugs need several things to happen to one machine."""
-_HEALING_ROUNDS = 10
+_HEALING_ROUNDS = 12
 _ROUND_S = 12
 """How long the operator lets the cluster heal by itself before looking for advice."""
 _RENEWAL_INTERVAL_S = 61.0
