@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 import click
 from cryptography import x509
 
+from rusd.cli.ctl.errors import CommandError
 from rusd.client.options import Options
 from rusd.config import Config, ConfigError
 from rusd.config.url import Url
@@ -74,6 +75,13 @@ class Host:
     def echo(self, text: str) -> None:
         """Shows the operator a text."""
         click.echo(escape_unprintable(text, keep="\n"))
+
+    def require_consent(self, question: str) -> None:
+        """Raises CommandError unless the operator agrees on a terminal."""
+        agrees = self.confirm(question)
+        if not agrees:
+            advice = ": to confirm, add --yes" if agrees is None else ""
+            raise CommandError(f"nothing was changed{advice}")
 
     def confirm(self, question: str) -> bool | None:
         """Returns the operator's answer; None if there is no terminal on which to ask."""

@@ -119,8 +119,8 @@ def _recover(
 
     for line in (*describe_plan(situation, backup, end), *archive_problem):
         host.echo(line)
-    if not (answer := is_sure or host.confirm("Recover the cluster like that?")):
-        raise CommandError("nothing was changed" + ": to confirm, add --yes" * (answer is None))
+    if not is_sure:
+        host.require_consent("Recover the cluster like that?")
     try:
         _prepare(situation, backup, staged)
     except OSError as error:

@@ -59,9 +59,8 @@ def reset_machine(machine: Machine, *, is_sure: bool = False, erases_data: bool 
                 host.echo(f"  {kind:<15}{path}")
         if risk:
             host.echo(f"Caution: {risk}.")
-        answer = is_sure or host.confirm("Erase all of that?")
-        if not answer:
-            raise CommandError("nothing was changed" + ": to confirm, add --yes" * (answer is None))
+        if not is_sure:
+            host.require_consent("Erase all of that?")
         # The operator may have taken long, so the plan applies only if it is still as shown.
         if is_guarded and not is_sure and not risk and (risk := _find_risk(machine, settings)):
             raise CommandError(f"{risk}. Nothing was changed")
