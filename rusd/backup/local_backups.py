@@ -11,7 +11,7 @@ Invariants:
 2. Backups are inside `member/`, so they go with their data to a quarantine, and a restore starts
    without any. A snapshot from the leader extends the member's history, so they stay valid.
 3. A backup records its position in the Raft log. One that the log does not contain, as after
-   somebody has copied it here, belongs to another history. It is neither used nor deleted.
+   an operator has copied it here, belongs to another history. It is neither used nor deleted.
 """
 
 import json

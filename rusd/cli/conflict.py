@@ -61,7 +61,7 @@ def show(data_dir: Path) -> None:
     help="Amount to add to the highest known revision.  [default: from the clock]",
 )
 @click.option(
-    "--accept-data-loss", is_flag=True, help="Go on even if the archive has newer writes."
+    "--accept-data-loss", is_flag=True, help="Continue even if the archive has newer writes."
 )
 def resolve(data_dir: Path, yes: bool, bump_revision: int | None, accept_data_loss: bool) -> None:
     """Keep the history in this data directory.

@@ -243,7 +243,7 @@ class AsyncQueue:
                 continue
             deadline = store._transport.deadline(timeout)
             new_id = await self._id_at_end(item_id, deadline)
-            # Safety: a dead letter that somebody else has sent back, acknowledged or claimed since
+            # Safety: a dead letter that another client has sent back, acknowledged or claimed since
             # it was read would otherwise be worked on twice.
             owners = dead.owners_by_item + item_id + b"/"
             guards = [Compare.exists(item.key), replace(Compare.missing(owners), prefix=True)]

@@ -1,6 +1,6 @@
 """A lock on a file, by which other processes find the process that holds it.
 
-Unlike the number in a PID file, the kernel's answer is never stale, and is right in each PID
+Unlike the number in a PID file, the kernel's response is never stale, and is right in each PID
 namespace.
 """
 

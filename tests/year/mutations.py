@@ -59,8 +59,8 @@ MUTATIONS: Final = {
     ),
     "join-trusts-an-existing-file": FunctionMutation(
         join_machine,
-        "founding.refuse_if_retired(machine, record)",
-        "if machine.is_set_up: return founding.start_member(machine)",
+        "bootstrap.refuse_if_retired(machine, record)",
+        "if machine.is_set_up: return bootstrap.start_member(machine)",
         "removals",
     ),
     "joined-member-ignores-the-settings": FunctionMutation(

@@ -84,7 +84,7 @@ class Host:
             raise CommandError(f"nothing was changed{advice}")
 
     def confirm(self, question: str) -> bool | None:
-        """Returns the operator's answer; None if there is no terminal on which to ask."""
+        """Returns whether the operator agrees; None if there is no terminal on which to ask."""
         if not sys.stdin.isatty():
             return None
         return click.confirm(escape_unprintable(question), err=True)

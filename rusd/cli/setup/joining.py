@@ -11,7 +11,7 @@ from typing import Final
 from cryptography import x509
 
 from rusd.cli.ctl.errors import CommandError
-from rusd.cli.setup import founding
+from rusd.cli.setup import bootstrap
 from rusd.cli.setup.host import Connection
 from rusd.cli.setup.machine import Machine, Place, Request
 from rusd.cli.setup.methods import CALL_TIMEOUT_S, JOIN
@@ -47,12 +47,12 @@ def join_machine(
     """
     with machine.locked():
         record = machine.record()
-        founding.refuse_if_retired(machine, record)
+        bootstrap.refuse_if_retired(machine, record)
         if machine.is_set_up or record.state == MachineRecord.MEMBER:
             _return(machine, record, token, request)
         else:
             _join_first_time(machine, record, token, request, replaces, is_sure=is_sure)
-    founding.start_member(machine)
+    bootstrap.start_member(machine)
 
 
 def _join_first_time(
@@ -68,7 +68,7 @@ def _join_first_time(
     if stored is not None and not _knows_ca(stored, token):
         raise _other_cluster_error(machine)
     anchor, local_address = _find_cluster(machine, token)
-    place = request.place(Place(local_address, *founding.DEFAULT_PORTS))
+    place = request.place(Place(local_address, *bootstrap.DEFAULT_PORTS))
     settings = {**machine.settings(place), **request.flags}
     config = machine.check_new(settings)
     call = _join_request(machine, record, settings)
@@ -98,7 +98,7 @@ def _join_first_time(
         _add_through_previous_version(machine, token, call, joined.lost)
     url = settings["advertise-client-urls"]
     machine.host.echo(f"Joining the cluster at {token.url}: {joined.name} at {url}")
-    founding.report_files(machine, settings)
+    bootstrap.report_files(machine, settings)
     if joined.lost.name:
         machine.host.echo(f"It replaces {joined.lost.name}.")
     machine.write_context(state, [url])
@@ -113,12 +113,12 @@ def _return(machine: Machine, record: MachineRecord, token: Token, request: Requ
     with suppress(PkiError):
         stored = machine.stored_state()
     if machine.is_set_up:
-        founding.check_repetition(machine, request)
+        bootstrap.check_repetition(machine, request)
         if stored is not None and _is_spent(stored, token):
             survey = Survey.take(machine, machine.stored_settings())
             if survey.members is not None and survey.own is None:
                 raise _not_listed_error(machine)
-            founding.restore_context(machine)
+            bootstrap.restore_context(machine)
             machine.host.echo(f"This machine is already set up, in {machine.config_file}.")
             if survey.members is None:
                 machine.host.echo("No quorum responds, so it is unconfirmed that it is a member.")
@@ -127,7 +127,7 @@ def _return(machine: Machine, record: MachineRecord, token: Token, request: Requ
     if machine.is_set_up:
         settings = machine.stored_settings()
     else:
-        place = request.place(Place(local_address, *founding.DEFAULT_PORTS))
+        place = request.place(Place(local_address, *bootstrap.DEFAULT_PORTS))
         settings = {**machine.settings(place), **request.flags}
     call = _join_request(machine, record, settings)
     call.is_returning = True
@@ -151,7 +151,7 @@ def _return(machine: Machine, record: MachineRecord, token: Token, request: Requ
                 "cannot take its place: stop that member first or, on a copy of its machine, run "
                 f"{machine.suggest('reset')}"
             )
-        founding.restore_context(machine)
+        bootstrap.restore_context(machine)
         machine.host.echo(f"This machine has already joined, with {machine.config_file}.")
         return
     machine.supervisor.stop(settings)
@@ -225,10 +225,10 @@ def _confirm_removal(machine: Machine, plan: pb.JoinResponse) -> None:
     lost = f"{plan.lost.name} at {plan.lost.peerURLs[0]}"
     others = " and ".join(plan.unreachable)
     caution = f" {others} cannot be reached either." if others else ""
-    answer = machine.host.confirm(f"{lost} cannot be reached.{caution} Remove it for good?")
-    if answer is False:
+    agrees = machine.host.confirm(f"{lost} cannot be reached.{caution} Remove it for good?")
+    if agrees is False:
         raise _RefusedError("nothing was changed")
-    if answer is None and others:
+    if agrees is None and others:
         raise _RefusedError(
             f"{lost} cannot be reached, but neither can {others}, so it may not be the lost one. "
             "Nothing was changed. To remove it for good, add --yes"

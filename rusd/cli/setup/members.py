@@ -16,7 +16,7 @@ from rusd.cli.ctl.errors import CommandError
 from rusd.cli.ctl.flags import TIME_SPEC_HELP, flag
 from rusd.cli.ctl.session import CommandSession
 from rusd.cli.setup import methods
-from rusd.cli.setup.founding import init_machine
+from rusd.cli.setup.bootstrap import init_machine
 from rusd.cli.setup.joining import join_machine
 from rusd.cli.setup.machine import Machine, Request
 from rusd.client.contexts import ContextError
@@ -268,7 +268,7 @@ def leave(directory: Path | None) -> None:
 @click.option(
     "--erase-data",
     is_flag=True,
-    help="Go on even if this machine is still a member, or may have the only copy of the data.",
+    help="Erase even if this machine is still a member, or may have the only copy of the data.",
 )
 def reset(directory: Path | None, yes: bool, erase_data: bool) -> None:
     """Erase this machine's member, so that it can be set up again.
@@ -320,7 +320,7 @@ def move(
     rusd recover --at 14:31   # go back to a time
 
 Run it on one machine, whether the members run or not. It shows what is lost, and asks. Every
-other machine moves its data to quarantine and rejoins by itself. It is safe to repeat.
+other machine moves its data to quarantine and rejoins automatically. It is safe to repeat.
 """,
 )
 @click.argument("snapshot", required=False, type=click.Path(exists=True, path_type=Path))

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from rusd.cli.ctl.errors import CommandError
-from rusd.cli.setup.founding import refuse_if_retired
+from rusd.cli.setup.bootstrap import refuse_if_retired
 from rusd.cli.setup.machine import Machine, Place, Request
 from rusd.cli.setup.survey import Survey
 from rusd.config import ConfigError

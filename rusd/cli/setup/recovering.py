@@ -25,7 +25,7 @@ from rusd.backup.restore import RevisionBump, restore_staged
 from rusd.cli.archive_end import ClusterArchive
 from rusd.cli.ctl.errors import CommandError
 from rusd.cli.ctl.snapshot import progress_bar
-from rusd.cli.setup.founding import refuse_if_retired
+from rusd.cli.setup.bootstrap import refuse_if_retired
 from rusd.cli.setup.machine import Machine
 from rusd.cli.setup.moving import with_flags
 from rusd.cli.setup.recovery_plan import (
@@ -146,7 +146,7 @@ def _recover(
         text = with_flags(machine.config_file.read_text("utf-8-sig"), {"read-replica": "false"})
         machine.write_config_text(text.encode())
     _commit(machine, config, staged, has_data=backup is not None)
-    return "Recovered. The other machines rejoin by themselves, which `rusd status` shows."
+    return "Recovered. The other machines rejoin automatically, which `rusd status` shows."
 
 
 def _survey_until_steady(machine: Machine, settings: Mapping[str, str]) -> Situation:

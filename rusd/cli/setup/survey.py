@@ -1,7 +1,7 @@
 """Asks the cluster what a machine's member is to it, for `leave`, `reset` and `move`.
 
-The questions go to the peer ports, which answer without a quorum, and can compare histories. They
-answer a removed machine too, which the client ports reject.
+The questions go to the peer ports, which need no quorum, and can compare histories. They
+respond to a removed machine too, which the client ports reject.
 """
 
 from collections.abc import Mapping, Sequence

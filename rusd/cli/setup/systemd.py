@@ -229,7 +229,7 @@ def _find_obstacle(wanted: MemberPath) -> str:
 
 
 def _is_private_file(path: Path) -> bool:
-    """Returns whether nobody but root would lose access if a file got another group."""
+    """Returns whether no user but root would lose access if a file got another group."""
     status = path.stat()
     return is_regular_file(path) and (status.st_gid == 0 or not status.st_mode & stat.S_IRWXG)
 
@@ -310,7 +310,7 @@ def _marked(unit: bytes) -> bytes:
 
 
 def _is_own_unit() -> bool:
-    """Returns whether `install_and_start` has written the unit, and nobody has edited it."""
+    """Returns whether `install_and_start` has written the unit, and it is unedited."""
     if not exists(_UNIT_FILE):
         return False
     content = _UNIT_FILE.read_bytes()

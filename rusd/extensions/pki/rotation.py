@@ -1,7 +1,7 @@
 """Takes the steps of `rusd cert rotate-ca`.
 
 1. New CAs are created, and shared with a quorum. They sign at once, and each machine replaces the
-   keys of its client port and of its commands. Nobody is locked out, however long this state lasts.
+   keys of its client port and of its commands. No client is locked out, however long this lasts.
 2. Once no member and no client depends on the previous CAs, the machines replace their peer keys.
 3. Once all members have each other's new keys, the previous CAs are retired, with their records.
 """

@@ -179,7 +179,7 @@ class PkiService:
             if pki.issuer_names(ledger.cas)[-1] != record.issuer:
                 raise RetryLaterError("the CAs have just changed: repeat this command")
         except (PkiError, RetryLaterError):
-            # Nobody gets this certificate, so it must not pass for the successor of another.
+            # No client gets this certificate, so it must not pass for the successor of another.
             ledger.revoke([record.serial])
             raise
         self._log.info("issued a certificate", user=name, serial=record.serial)
