@@ -191,7 +191,12 @@ def assess_conflict(view: ClusterView) -> ConflictVerdict:
     ):
         return ConflictVerdict.STOP
     is_isolated = view.leaderless_s > MEMBERSHIP_LAG_S
-    if is_isolated and view.has_other_members_data:
+    # A machine that has moved and was then removed has no place, whichever disk it gets.
+    is_unexpected = any(
+        _serves_without_local_member(view, reply) and not _lists_local_member(view, reply)
+        for reply in view.probe_results
+    )
+    if is_isolated and view.has_other_members_data and not is_unexpected:
         return ConflictVerdict.MISPLACED
     if not view.own_state.has_leader and not has_quorum_without(
         view, [*conflicting, *peers_without_data(view)]

@@ -95,6 +95,7 @@ class MachineRecorder(MemberJob):
         self._error = ""
         self._every(_RETRY_INTERVAL_S, lambda: self._record_later() if self._error else None)
         parts.replica.on_conf_change.append(self._record_later)
+        self._membership.on_published.append(self._record_later)
         self._feature_level.on_change.append(self._record_later)
 
     async def check_before_serving(self) -> None:

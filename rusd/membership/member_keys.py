@@ -66,7 +66,12 @@ class KeyRecorder:
         self._proposed: set[int] = set()
         """The IDs of the members whose key is being proposed."""
         self._is_stopped = False
-        for callbacks in (replica.on_ready_leader, replica.on_conf_change, level.on_change):
+        for callbacks in (
+            replica.on_ready_leader,
+            replica.on_conf_change,
+            membership.on_published,
+            level.on_change,
+        ):
             callbacks.append(self.check_soon)
 
     def check_soon(self) -> None:

@@ -182,6 +182,8 @@ class Membership:
     replacement, and those that `--force-new-cluster` or a restore has left behind.
     """
     on_key_recorded: list[Callable[[], None]] = field(default_factory=list, compare=False)
+    on_published: list[Callable[[], None]] = field(default_factory=list, compare=False)
+    """Called when a member has published its name and its client URLs."""
     on_retired: list[Callable[[Member], None]] = field(default_factory=list, compare=False)
     """Called with each member whose removal was neither forced nor part of its replacement."""
 
@@ -436,7 +438,10 @@ class Membership:
         member.CopyFrom(existing)
         member.name = published.name
         member.clientURLs[:] = published.clientURLs
-        return [*self._store_member(member), *self._forget_superseded(member.peerURLs)]
+        rows = [*self._store_member(member), *self._forget_superseded(member.peerURLs)]
+        for callback in self.on_published:
+            callback()
+        return rows
 
     def record_resolution(self, resolution: Resolution) -> RowChanges:
         """Adds the decision of `rusd conflict resolve`, unless it is a retry. Returns the rows to

@@ -166,6 +166,15 @@ def test_learner_of_a_sole_voter_rejoins_after_losing_its_disk_before_its_first_
     bed.wait_for(lambda: learner.is_serving, "m2 serves", 60)
 
 
+def test_key_of_a_learner_is_recorded_once_it_has_started(bed: ScriptedTestbed) -> None:
+    start_protected(bed, 1)
+    membership = bed.members["m1"].opened.storage.membership
+    call(bed, "m1", rpc.MemberAddRequest(peerURLs=[peer_url("m2")], isLearner=True))
+    bed.add_machine("m2", initial_cluster(["m1", "m2"]), "--initial-cluster-state=existing")
+    bed.start("m2")
+    bed.wait_for(lambda: len(membership.keys) == 2, "the learner's key is recorded")
+
+
 def test_member_that_was_down_during_auth_enable_returns(bed: ScriptedTestbed) -> None:
     bed.start_cluster(3)
     bed.crash("m3")

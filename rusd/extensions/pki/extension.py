@@ -57,7 +57,7 @@ class PkiExtension(Extension):
         self._synced_for: object = None
         self._synced_at = -inf
         self._has_caught_up = False
-        self._poll_task = PeriodicTask(_POLL_INTERVAL_S, self._poll)
+        self._poll_task = PeriodicTask(_POLL_INTERVAL_S, self._poll, run_at_start=True)
         # Renewal begins before the member is open, because it may wait for its peers for long.
         interval_s = min(_MAX_RENEWAL_INTERVAL_S, self.ledger.cas.member_lifetime_s / 10)
         self._renewal_task = PeriodicTask(interval_s, self._renew)
@@ -77,6 +77,7 @@ class PkiExtension(Extension):
         self._state = state
         self._node = node
         keeper.on_trust_change = self._close_unadmitted
+        node.replica.on_leader_change.append(self._poll_now)
         self._follower = SharedTrustFollower(keeper, state, node)
         sync = self._sync = LedgerSync(keeper, node, state.membership, self._outdated_clients)
         self._holders = HolderTracker(
@@ -141,6 +142,12 @@ class PkiExtension(Extension):
 
     def _commit_later(self) -> None:
         self._tasks.start(self._commit())
+
+    def _poll_now(self) -> None:
+        """A member that was cut off serves again now, and may have missed grants."""
+        if self._node.replica.leader and self._poll_task.is_running:
+            self._synced_for = None
+            self._poll_task.start()
 
     async def _poll(self) -> None:
         if self._has_caught_up:

@@ -102,7 +102,10 @@ class Rotation:
         for member in self._membership.members:
             name = self._sync.name_of(member)
             response = responses.get(member)
-            if not (response and is_complete(response)) or (needs_keys and member not in rekeyed):
+            # Safety: only its member key admits a machine until its new peer key is recorded.
+            is_known = self._membership.is_single_member or member in self._membership.keys
+            is_ready = member in rekeyed if needs_keys else is_known
+            if not (response and is_complete(response) and is_ready):
                 yield (
                     f"the member {name} has not confirmed the new CAs: start it. If it is lost, or "
                     "was not set up by `rusd join`, remove it"

@@ -224,6 +224,22 @@ VERDICTS = {
         view_of_m3(compatible_peer(1, WITHOUT_M3, has_leader=True)),
         ConflictVerdict.NO_CONFLICT,
     ),
+    "moved, and then removed": (
+        replace(
+            view_of_m3(compatible_peer(1, WITHOUT_M3, has_leader=True)),
+            peer_urls=(url(7),),
+            leaderless_s=6,
+        ),
+        ConflictVerdict.UNLISTED,
+    ),
+    "a removed member's disk on a member's machine": (
+        replace(
+            view_of_m3(compatible_peer(1, WITHOUT_M3, has_leader=True)),
+            peer_urls=(url(2),),
+            leaderless_s=6,
+        ),
+        ConflictVerdict.MISPLACED,
+    ),
     "not listed": (
         replace(view_of_m3(compatible_peer(1, WITHOUT_M3, has_leader=True)), leaderless_s=6),
         ConflictVerdict.UNLISTED,
