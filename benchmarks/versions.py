@@ -7,12 +7,14 @@ loop CPU time is compared, which shows a 1 % difference even on a busy machine.
 
 One member without TLS hides the cost of peers, of TLS and of periodic work. So each version also
 runs as three members with mutual TLS, idle and under Kubernetes' requests, which needs Go. Those
-rows count all threads of all members.
+rows count all threads of all members. Two more rows have a member from `rusd init`, which checks
+each client's certificate against its records.
 """
 
 import argparse
 import operator
 import random
+import ssl
 import statistics
 import subprocess
 import sys
@@ -23,7 +25,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
+from urllib.request import urlopen
 
 from benchmarks import requests
 from benchmarks.everyday import cpu_meter, run_load
@@ -32,9 +35,11 @@ from benchmarks.machine import threads
 from benchmarks.testbed import STREAMS
 from tests.support import native
 from tests.support.certificates import Certificates
+from tests.support.cluster.setup import Machine, machines
 from tests.support.go_programs import build_go_program
 from tests.support.members import Cluster, Member
 
+_Server = TypeVar("_Server", Member, Machine)
 _KV: Final = "/etcdserverpb.KV/"
 _WATCH: Final = "/etcdserverpb.Watch/Watch"
 _WATCHERS: Final = 20
@@ -97,7 +102,7 @@ def command(directory: Path, python: str = sys.executable) -> tuple[str, ...]:
     return python, "-c", code
 
 
-def event_loop_cpu_seconds(member: Member) -> float:
+def event_loop_cpu_seconds(member: Member | Machine) -> float:
     """Returns the CPU seconds of a member's main thread, which runs its event loop."""
     return next(spent for thread, _, spent in threads(member.pid) if thread == member.pid)
 
@@ -111,26 +116,62 @@ def _compile_commit(commit: str, directory: Path) -> str:
     return str(directory / "native")
 
 
+def _compare(members: Sequence[_Server], run: Callable[[_Server], int]) -> list[float]:
+    """Returns each member's event loop microseconds per request. `run` returns its requests."""
+    spent: list[list[float]] = [[] for _ in members]
+    for _ in range(_REPEATS + 1):
+        for index in random.sample(range(len(members)), len(members)):
+            before = event_loop_cpu_seconds(members[index])
+            calls = run(members[index])
+            elapsed = event_loop_cpu_seconds(members[index]) - before
+            spent[index].append(1e6 * elapsed / calls)
+    return [statistics.median(times[1:]) for times in spent]  # the first warms up
+
+
 def _one_round(
     directory: Path, generators: LoadGenerators, commands: Sequence[tuple[str, ...]], count: int
 ) -> dict[str, list[float]]:
     """Returns the event loop's microseconds per request, for each load and version."""
-    found = {}
     with ExitStack() as stack:
         members = [Member(each, directory / str(index)) for index, each in enumerate(commands)]
         for member in members:
             stack.callback(member.close)
             member.start()
-        for kind, run in LOADS.items():
-            spent: list[list[float]] = [[] for _ in members]
-            for _ in range(_REPEATS + 1):
-                for index in random.sample(range(len(members)), len(members)):
-                    before = event_loop_cpu_seconds(members[index])
-                    calls = run(generators, members[index].port, count)
-                    elapsed = event_loop_cpu_seconds(members[index]) - before
-                    spent[index].append(1e6 * elapsed / calls)
-            found[kind] = [statistics.median(times[1:]) for times in spent]  # the first warms up
-    return found
+        return {
+            kind: _compare(members, lambda each, run=run: run(generators, each.port, count))
+            for kind, run in LOADS.items()
+        }
+
+
+def _init_round(
+    directory: Path, sources: Sequence[tuple[Path, str]], count: int
+) -> dict[str, list[float]]:
+    """Like `_one_round`, for a member from `rusd init` and a client with root's certificate."""
+
+    def connect(machine: Machine) -> int:
+        context = ssl.create_default_context(cafile=machine.pki / "client-ca.crt")
+        context.load_cert_chain(machine.pki / "root.crt", machine.pki / "root.key")
+        for _ in range(count):
+            urlopen(f"{machine.url}/version", context=context).close()
+        return count
+
+    def put(machine: Machine) -> int:
+        with machine.client() as client:
+            for _ in range(count):
+                client.put("k", "v")
+        return count
+
+    directory.mkdir()
+    with machines(directory, len(sources)) as members:
+        for machine, (source, python) in zip(members, sources, strict=True):
+            # `rusd init` executes the member anew, so the source must be in the environment.
+            machine.use_source(source)
+            machine.command = python, "-P", "-m", "rusd"
+            machine.init()
+        return {
+            "TLS handshake with a client certificate": _compare(members, connect),
+            "put with a client certificate, one at a time": _compare(members, put),
+        }
 
 
 def _cluster_round(
@@ -170,16 +211,18 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=6.0, help="of each row of three members")
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch:
-        commands: list[tuple[str, ...]] = []
+        sources: list[tuple[Path, str]] = []
         for version in arguments.versions:
             directory, _, python = version.partition("@")
             if not Path(directory, "rusd", "__init__.py").exists():
-                directory = _compile_commit(version, Path(scratch, f"commit{len(commands)}"))
-            commands.append(command(Path(directory).resolve(), python or sys.executable))
+                directory = _compile_commit(version, Path(scratch, f"commit{len(sources)}"))
+            sources.append((Path(directory).resolve(), python or sys.executable))
+        commands = [command(*each) for each in sources]
         generators = LoadGenerators(Path(scratch))
         build_go_program("everyday")  # before several threads would build it at once
         rounds = [
             _one_round(Path(scratch, str(number)), generators, commands, arguments.count)
+            | _init_round(Path(scratch, f"machines{number}"), sources, arguments.count // 50)
             | _cluster_round(Path(scratch, f"clusters{number}"), commands, arguments.seconds)
             for number in range(arguments.rounds)
         ]

@@ -26,6 +26,7 @@ class Machine:
         self.home = home
         self.pki = home / "rusd" / "pki"
         self.log = home / "log"
+        self.command = rusd_command()
         self._prefix = prefix
         self._process: subprocess.Popen[bytes] | None = None
         self._environment = {
@@ -50,7 +51,7 @@ class Machine:
         return result.stderr if code else result.stdout
 
     def rusd(self, *arguments: str | Path, code: int = 0, **options: Any) -> str:
-        return self.run(*rusd_command(), *arguments, code=code, **options)
+        return self.run(*self.command, *arguments, code=code, **options)
 
     def local(self, command: str, *arguments: str, code: int = 0) -> str:
         """Runs `leave`, `reset` or `move` on this machine, without a terminal."""
@@ -58,7 +59,7 @@ class Machine:
 
     def doctor(self, *arguments: str | Path) -> str:
         """Returns the report of `rusd doctor`, whatever its exit code."""
-        return self.run("sh", "-c", '"$@"; true', "sh", *rusd_command(), "doctor", *arguments)
+        return self.run("sh", "-c", '"$@"; true', "sh", *self.command, "doctor", *arguments)
 
     def invite(self, *arguments: str) -> str:
         return self.rusd("invite", *arguments).strip()
@@ -68,7 +69,7 @@ class Machine:
         with self.log.open("ab") as log:
             offset = log.tell()
             process = self._process = subprocess.Popen(
-                [*self._prefix, *rusd_command(), *arguments],
+                [*self._prefix, *self.command, *arguments],
                 stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=self._environment,
             )  # fmt: skip
 
@@ -93,6 +94,11 @@ class Machine:
         """Takes the package `rusd` from a directory from now on; with None, the one under test."""
         inherited = os.environ.get("PYTHONPATH", "")
         self._environment["PYTHONPATH"] = inherited if directory is None else str(directory)
+
+    @property
+    def pid(self) -> int:
+        assert self._process is not None
+        return self._process.pid
 
     def stop(self) -> None:
         assert self._process is not None
