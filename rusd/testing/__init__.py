@@ -17,6 +17,7 @@ from rusd.testing.cluster import Cluster
 from rusd.testing.credentials import Credentials
 from rusd.testing.gateway import CallFailedError, Gateway
 from rusd.testing.links import ClientLink
+from rusd.testing.machines import CommandFailedError, Machine, User
 from rusd.testing.member import Member
 from rusd.testing.processes import NotReadyError, fork_server
 
@@ -24,11 +25,15 @@ __all__ = [
     "CallFailedError",
     "ClientLink",
     "Cluster",
+    "CommandFailedError",
     "Gateway",
+    "Machine",
     "Member",
     "NotReadyError",
+    "User",
     "cluster",
     "fork_server",
+    "machine",
     "server",
 ]
 
@@ -82,4 +87,18 @@ def cluster(
         yield members.start()
     finally:
         members.close()
+        shutil.rmtree(directory, ignore_errors=True)
+
+
+@contextmanager
+def machine(*flags: str, fsync: bool = False) -> Iterator[Machine]:
+    """Runs `rusd init` in a temporary directory, yields its member once that is ready, and removes
+    both afterwards. The arguments are those of `cluster`. Raises NotReadyError.
+    """
+    directory = fork_server().make_directory("machine")
+    member = Machine(directory, flags, fsync=fsync)
+    try:
+        yield member.start()
+    finally:
+        member.close()
         shutil.rmtree(directory, ignore_errors=True)

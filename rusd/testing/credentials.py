@@ -3,7 +3,7 @@
 import secrets
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Self
 
 if TYPE_CHECKING:
     import ssl
@@ -48,6 +48,18 @@ class Credentials:
             (file := directory / "root-password").write_text(password)
             self.flags += f"--root-password-file={file}", "--bcrypt-cost=4"
             self.client_options |= {"user": "root", "password": password}
+
+    @classmethod
+    def from_files(cls, directory: Path, cacert: str, holder: str) -> Self:
+        """Returns the credentials of a client that logs in with `<holder>.crt` in `directory`."""
+        credentials = cls(directory)
+        credentials.scheme = "https"
+        credentials.client_options = {
+            "cacert": f"{directory}/{cacert}",
+            "cert": f"{directory}/{holder}.crt",
+            "key": f"{directory}/{holder}.key",
+        }
+        return credentials
 
     def _issue_certificates(self, directory: Path) -> None:
         # The imports of this module are deferred, because pytest loads it in every session.

@@ -30,6 +30,8 @@ from typing import Final, NoReturn
 
 LOG_FILE_NAME: Final = "log"
 """The name of the log file in a member's directory."""
+CONFIG_HOME_NAME: Final = "config"
+"""The name of the directory, in a member's directory, in which `rusd init` stores its context."""
 # The `prctl` option that signals a process when its parent exits, from <linux/prctl.h>.
 _PR_SET_PDEATHSIG: Final = 1
 _PARENT_POLL_INTERVAL_S: Final = 0.3
@@ -39,6 +41,11 @@ Command = Callable[[list[str]], NoReturn]
 
 
 def _run_member(arguments: list[str]) -> NoReturn:
+    if arguments[:1] == ["init"]:
+        # The command becomes the member. It keeps this process's ID and its signal for the
+        # parent's exit, and must not change the developer's current context.
+        os.environ["XDG_CONFIG_HOME"] = os.path.abspath(CONFIG_HOME_NAME)
+        os.execv(sys.executable, [sys.executable, "-P", "-m", "rusd", *arguments])
     from rusd.extensions import EXTENSIONS
     from rusd.server.start import start_member
 

@@ -1,5 +1,5 @@
 """The pytest plugin, with the fixtures `rusd_server`, `rusd_shared_server`, `rusd_cluster`,
-`rusd_client` and `rusd_async_client`.
+`rusd_machine`, `rusd_client` and `rusd_async_client`.
 
     @pytest.mark.rusd("--max-txn-ops=10", size=5, tls=True)
 
@@ -15,12 +15,14 @@ from typing import TYPE_CHECKING, Any, Final
 import pytest
 
 from rusd import unsupported_python_message
-from rusd.testing import Cluster, Member, cluster, fork_server, server
+from rusd.testing import Cluster, Machine, Member, cluster, fork_server, machine, server
+from rusd.testing.machines import cluster_variables
 
 if TYPE_CHECKING:
     from rusd.client import AsyncClient, Client
 
-_MEMBER_FIXTURES: Final = frozenset(("rusd_server", "rusd_shared_server", "rusd_cluster"))
+_MEMBER_FIXTURES: Final = ("rusd_cluster", "rusd_machine", "rusd_shared_server", "rusd_server")
+"""The fixtures that have members. A test's client connects to the first one that the test uses."""
 _MAX_REPORTED_LOG_CHARS: Final = 4000
 """The number of characters from the end of each member's log that a failed test's report
 includes.
@@ -48,7 +50,7 @@ def pytest_collection_finish(session: pytest.Session) -> None:
         return
     if unsupported_python_message():
         return  # an error in this hook would also abort the tests that need no member
-    names = _MEMBER_FIXTURES | {"rusd_client", "rusd_async_client"}
+    names = {*_MEMBER_FIXTURES, "rusd_client", "rusd_async_client"}
     if any(not names.isdisjoint(getattr(item, "fixturenames", ())) for item in session.items):
         fork_server()
 
@@ -91,8 +93,25 @@ def rusd_cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
 
 
 @pytest.fixture
+def rusd_machine(
+    request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Machine]:
+    """A dedicated member from `rusd init`, whose `add_user` gives a user a certificate and a
+    context. During the test, the contexts are this machine's, and no variable names a cluster.
+    """
+    flags, options = _server_arguments(request)
+    for name in ("tls", "auth"):  # a machine always has both
+        options.pop(name, None)
+    with machine(*flags, **options) as member:
+        monkeypatch.setenv("XDG_CONFIG_HOME", str(member.config_home))
+        for name in cluster_variables():
+            monkeypatch.delenv(name)
+        yield member
+
+
+@pytest.fixture
 def rusd_client(request: pytest.FixtureRequest) -> Iterator["Client"]:
-    """A `rusd.client.Client` for one test. It connects to the `rusd_cluster` or
+    """A `rusd.client.Client` for one test. It connects to the `rusd_cluster`, `rusd_machine` or
     `rusd_shared_server` fixture if the test uses one of them, and otherwise to `rusd_server`.
     """
     with _client_target(request).client() as client:
@@ -119,22 +138,21 @@ def rusd_async_client(request: pytest.FixtureRequest) -> Iterator["AsyncClient"]
         runtime.loop.run_until_complete(client.close())
 
 
-def _client_target(request: pytest.FixtureRequest) -> Cluster | Member:
-    used = [name for name in ("rusd_cluster", "rusd_shared_server") if name in request.fixturenames]
-    name = used[0] if used else "rusd_server"
-    target: Cluster | Member = request.getfixturevalue(name)
+def _client_target(request: pytest.FixtureRequest) -> Cluster | Machine | Member:
+    name = next((each for each in _MEMBER_FIXTURES if each in request.fixturenames), "rusd_server")
+    target: Cluster | Machine | Member = request.getfixturevalue(name)
     # `getfixturevalue` does not add the fixture to `funcargs`, where the report of a failed test
     # looks for the members whose logs it shows.
     request.node.funcargs.setdefault(name, target)
     return target
 
 
-def _members_of_test(item: pytest.Item) -> Iterator[tuple[str, Member]]:
+def _members_of_test(item: pytest.Item) -> Iterator[tuple[str, Machine | Member]]:
     """Yields (title, member) for each member in the test's rusd fixtures. The title heads that
     member's log in a failure report.
     """
     used: dict[str, Any] = getattr(item, "funcargs", {})
-    for name in sorted(_MEMBER_FIXTURES & used.keys()):
+    for name in sorted(used.keys() & _MEMBER_FIXTURES):
         fixture = used[name]
         for member in fixture.members if isinstance(fixture, Cluster) else [fixture]:
             yield f"log of {name} {member.name}", member

@@ -128,10 +128,10 @@ def test_documentation_examples_pass(pytester: pytest.Pytester) -> None:
     page = (Path(__file__).parents[3] / "docs" / "python" / "client.md").read_text()
     chapter = page[page.index("## Test with a real server") :]
     examples = re.findall(r"^```python\n(.*?)^```", chapter, flags=re.M | re.S)
-    plugins, others, partitions = (each for each in examples if "rusd" in each)
-    pytester.makepyfile(test_partitions=partitions)
+    plugins, others, machine, partitions = (each for each in examples if "rusd" in each)
+    pytester.makepyfile(test_machine=machine, test_partitions=partitions)
     pytester.makepyfile(test_plugin=plugins, test_others=f"{others}\n    test_it = setUp\n")
-    pytester.run(sys.executable, "-m", "pytest", timeout=100).assert_outcomes(passed=4)
+    pytester.run(sys.executable, "-m", "pytest", timeout=100).assert_outcomes(passed=5)
 
 
 @pytest.mark.slow
