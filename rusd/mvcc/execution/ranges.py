@@ -4,6 +4,7 @@ A read is a generator. It yields periodically so that the event loop can run oth
 the body of a RangeResponse. It sees the keyspace as of its first step.
 """
 
+from bisect import insort
 from collections.abc import Callable, Iterator
 from io import BytesIO
 from itertools import islice, starmap
@@ -11,7 +12,7 @@ from operator import itemgetter
 from typing import Final, TypeAlias
 
 from rusd.mvcc.execution.prefetch import RangeSlice, SelectionSlice
-from rusd.mvcc.store.encoding import range_end, u64, varint
+from rusd.mvcc.store.encoding import range_end, u64, u64_at, varint
 from rusd.mvcc.store.errors import ResponseTooLargeError
 from rusd.mvcc.store.historical_view import PAUSED_SCAN_BYTES, HistoricalView, open_historical_view
 from rusd.mvcc.store.keyspace import Keyspace
@@ -32,6 +33,9 @@ _KEYS_PER_STEP: Final = 1000
 """The most keys that a range read processes before it yields to the event loop: about 0.5 ms of
 work.
 """
+
+_MAX_KEYS_BY_AGE: Final = 1000
+"""The highest limit for `_oldest_or_newest`, whose insertions take longer with each key."""
 
 _STREAM_CHUNK_BYTES: Final = 512 << 10
 """The target size of one RangeStream message. A message ends with the first KeyValue that exceeds
@@ -172,7 +176,11 @@ def _select_kvs(
     if sorts_or_filters(request):
         if _selects_last_keys(request):
             view = view.tail(request.limit + 1)  # The further key shows that there are more.
-        rows = yield from _sorted_and_filtered(keyspace, request, view, buffer)
+        columns = view.columns() if _selects_few_by_age(request) else None
+        if columns is None:
+            rows = yield from _sorted_and_filtered(keyspace, request, view, buffer)
+        else:
+            rows = yield from _oldest_or_newest(keyspace, request, columns[0], columns[1], buffer)
         count = _limited(request, len(rows))
         loaded = starmap(keys_only_kv if keys_only else view.load, rows)
         selection = SelectionSlice(keyspace, rows[:count], reads_values=not keys_only)
@@ -219,6 +227,16 @@ def _selects_last_keys(request: RangeRequest) -> bool:
         and request.sort_order == RangeRequest.DESCEND
         and request.sort_target == RangeRequest.KEY
         and not has_revision_filters(request)
+    )
+
+
+def _selects_few_by_age(request: RangeRequest) -> bool:
+    """Returns whether a range is like those of locks and elections, for `_oldest_or_newest`."""
+    return (
+        0 < request.limit <= _MAX_KEYS_BY_AGE
+        and request.sort_target == RangeRequest.CREATE
+        and request.sort_order != RangeRequest.NONE
+        and not (request.min_mod_revision or request.max_mod_revision)
     )
 
 
@@ -374,6 +392,60 @@ def _sorted_and_filtered(
             yield from time_slice.pause()
     _keep_first(selected, request, max_keys)
     return [row for _, row in selected]
+
+
+def _oldest_or_newest(
+    keyspace: Keyspace,
+    request: RangeRequest,
+    keys: list[bytes],
+    metas: list[bytes],
+    buffer: ResponseBuffer,
+) -> Steps[list[Row]]:
+    """A shortcut for `_sorted_and_filtered`, which creates no object for most keys. Each waiter for
+    a lock sends such ranges over the keys of all others.
+    """
+    selection = _AgeSelection(request)
+    time_slice = RangeSlice(keyspace, reads_values=False)
+    memory = ReadMemory(buffer.reserve)
+    for first in range(0, len(metas), _KEYS_PER_STEP):
+        if first and time_slice.is_over():
+            memory.expect(PAUSED_ROWS_BYTES)
+            yield from time_slice.pause()
+        selection.visit(metas, first, min(first + _KEYS_PER_STEP, len(metas)))
+    return [(keys[position], metas[position]) for _, position in selection.best]
+
+
+class _AgeSelection:
+    """Finds the first keys in the order of their create revisions, up to one beyond the limit."""
+
+    def __init__(self, request: RangeRequest) -> None:
+        self._is_descending: bool = request.sort_order == RangeRequest.DESCEND
+        self._count: int = request.limit + 1
+        self._low: int = request.min_create_revision
+        self._high: int = max(0, request.max_create_revision or 1 << 64)
+        """With `_low`, the create revisions that can still be selected."""
+        self.best: list[tuple[int, int]] = []
+        """The rank and the position of each selected key, sorted. So ties are in key order."""
+
+    def visit(self, metas: list[bytes], first: int, last: int) -> None:
+        """Considers the records [first, last), counted from the end where the best ones usually
+        are: a waiter's key has its lease ID, and those increase.
+        """
+        for number in range(first, last):
+            position = len(metas) - 1 - number if self._is_descending else number
+            revision = u64_at(metas[position], CREATE_REVISION_OFFSET)
+            if self._low <= revision <= self._high:
+                self._select(revision, position)
+
+    def _select(self, revision: int, position: int) -> None:
+        best = self.best
+        insort(best, (-revision if self._is_descending else revision, position))
+        if len(best) > self._count:
+            best.pop()
+            if self._is_descending:
+                self._low = -best[-1][0]
+            else:
+                self._high = best[-1][0]
 
 
 def _filtered(request: RangeRequest, rows: list[Row]) -> list[Row]:

@@ -16,7 +16,15 @@ from heapq import merge
 from rusd.mvcc.execution.ranges import key_bounds
 from rusd.mvcc.store.encoding import encode_kv
 from rusd.mvcc.store.keyspace import Keyspace
-from rusd.mvcc.store.read_view import CurrentView, ReadView, Row, batches_of, kv_value
+from rusd.mvcc.store.read_view import (
+    Columns,
+    CurrentView,
+    ReadView,
+    Row,
+    batches_of,
+    index_columns,
+    kv_value,
+)
 from rusd.mvcc.store.rows import KEY_META_BYTES, KEY_META_STRUCT
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest
 
@@ -143,6 +151,22 @@ class _StagedView(ReadView):
         stored = max(first, self._writes.step_back(last, count)), last
         put = max(first_put, last_put - count), last_put
         return _StagedView(self._writes, stored, put)
+
+    def columns(self) -> Columns | None:
+        first, last = self._stored
+        first_put, last_put = self._put
+        # A contender for a lock puts one new key. With more writes, the copy could take long.
+        if last_put - first_put > 1 or self._writes.count_in_holes(first, last):
+            return None
+        stored = index_columns(self._keyspace.state, first, last)
+        if stored is None:
+            return None
+        keys, metas = stored
+        for key in self._writes.put_keys[first_put:last_put]:
+            position = bisect_left(keys, key)
+            keys.insert(position, key)
+            metas.insert(position, self._put_metadata(key))
+        return keys, metas
 
     def _stored_rows(self) -> Iterator[Row]:
         keys = self._keyspace.state.keys

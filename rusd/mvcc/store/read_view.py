@@ -47,6 +47,9 @@ _VALUE_TAG: Final = 0x2A
 Row: TypeAlias = tuple[bytes, bytes]
 """A key, and its metadata record, which its encoded KeyValue may follow."""
 
+Columns: TypeAlias = tuple[list[bytes], list[bytes]]
+"""Keys in ascending order, and the metadata record of each."""
+
 Reserve = Callable[[int], None]
 """Called with the further bytes that a read is about to hold. It may raise to abort the read."""
 
@@ -83,6 +86,12 @@ class ReadView(ABC):
         can find them without a scan. Call it in the step that created this view.
         """
         return self
+
+    def columns(self) -> Columns | None:
+        """Returns a copy of the rows if the index can provide it in one step, and else None. Call
+        it in the step that created this view.
+        """
+        return None
 
     def encoded_kvs(self) -> Iterator[bytes | None]:
         """Iterates over the encoded KeyValues in key order. None is a chance to yield, while the
@@ -162,6 +171,11 @@ class CurrentView(ReadView):
             return self.stored_row_batches()
         self._events = self.keyspace_state.backend.events.snapshot()
         return index_row_batches(self.keyspace_state, self._keys())
+
+    def columns(self) -> Columns | None:
+        self._events = self.keyspace_state.backend.events.snapshot()
+        first = self.keyspace_state.keys.bisect_left(self.start)
+        return index_columns(self.keyspace_state, first, first + self.count)
 
     def stored_row_batches(self) -> Iterator[list[Row]]:
         """Like `row_batches`, but if the range has several keys, scans the `latest` table lazily,
@@ -293,6 +307,14 @@ def index_row_batches(keyspace_state: KeyspaceState, keys: list[bytes]) -> Itera
     return batches_of(zip(keys, keyspace_state.index.metas(keys), strict=True))
 
 
+def index_columns(keyspace_state: KeyspaceState, first: int, last: int) -> Columns | None:
+    """Returns the live keys at the positions [first, last), or None if they are too many."""
+    if last - first > _MAX_IN_MEMORY_RANGE_KEYS:
+        return None
+    keys = keyspace_state.keys[first:last]
+    return keys, keyspace_state.index.metas(keys)
+
+
 def load_from_snapshot(keyspace: Keyspace, events: Snapshot, key: bytes, row: bytes) -> bytes:
     """Returns the encoded KeyValue of a row that starts with the packed revision of its event."""
     if len(row) > KEY_META_BYTES:
@@ -340,6 +362,10 @@ class TxnView(ReadView):
     def row_batches(self) -> Iterator[list[Row]]:
         # Copy no keys ahead of the reader. A transaction may have thousands of ranges with a limit.
         return batches_of(self._rows())
+
+    def columns(self) -> Columns | None:
+        first = self.keyspace_state.keys.bisect_left(self.start)
+        return index_columns(self.keyspace_state, first, first + self.count)
 
     def _rows(self) -> Iterator[Row]:
         index = self.keyspace_state.index

@@ -1,6 +1,7 @@
 """The size limits, memory reservations and steps of a range. `test_txn_executor` checks results."""
 
 from concurrent.futures import ThreadPoolExecutor
+from random import Random
 from typing import Any
 
 import pytest
@@ -9,11 +10,13 @@ from rusd.mvcc.execution.ranges import PAUSED_ROWS_BYTES, read_range
 from rusd.mvcc.store.errors import ResponseTooLargeError
 from rusd.mvcc.store.historical_view import PAUSED_SCAN_BYTES
 from rusd.mvcc.store.keyspace import Keyspace
-from rusd.pb.rpc_pb2 import RangeRequest, RangeResponse
+from rusd.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest, RangeResponse
 from rusd.runtime.steps import run_to_completion
-from tests.support.mvcc.keyspace_harness import sending_to
+from tests.support.limits import limits_with_rules
+from tests.support.mvcc.keyspace_harness import KeyspaceHarness, sending_to
 from tests.support.mvcc.numbered_keys import put_numbered
 from tests.support.mvcc.slow_disk import TickingClock
+from tests.support.prefix_quota_requests import put, txn
 
 _MIB = 1 << 20
 _HEADER = RangeResponse(header={"revision": 7}).SerializeToString()
@@ -204,3 +207,56 @@ def test_last_keys_are_read_without_a_scan_of_the_range(keyspace: Keyspace, limi
     assert keys_of(response) == keys[::-1][:limit]
     assert (response.more, response.count) == (limit < 500, 500)
     assert len(list(read_range(keyspace, request))) <= limit + 1
+
+
+@pytest.mark.parametrize("max_small_keys", [2000, 0], ids=["at once", "in steps"])
+def test_oldest_and_newest_keys_are_those_of_the_general_sort(
+    harness: KeyspaceHarness, max_small_keys: int
+) -> None:
+    random = Random(max_small_keys)
+    keyspace = harness.keyspace
+    keyspace.limits = limits_with_rules(max_small_request_keys=max_small_keys)
+    keyspace.now = TickingClock(1.0)
+    keys = [b"k%04d" % number for number in range(1200)]
+    for number in range(200):
+        if number == 190:  # the remaining ranges take several steps
+            harness.execute(txn(*map(put, keys[::-1])))
+        low, high = (
+            random.choice((0, 0, -1, 1 << 62, *random.choices(range(keyspace.revision + 3), k=6)))
+            for _ in range(2)
+        )
+        shortcut = RangeRequest(
+            key=random.choice(keys[:10]),
+            range_end=random.choice((b"", b"\0", b"l", b"l", keys[5], keys[50])),
+            sort_target="CREATE",
+            sort_order=random.choice(("ASCEND", "DESCEND")),
+            limit=random.choice((1, 1, 2, 5, 100)),
+            keys_only=random.random() < 0.5,
+            min_create_revision=random.choice((0, low)),
+            max_create_revision=high,
+        )
+        general = RangeRequest(min_mod_revision=1)  # every key passes this filter
+        general.MergeFrom(shortcut)
+        assert harness.execute(shortcut) == harness.execute(general), shortcut
+        # The keys of one transaction have the same create revision.
+        changed = random.sample(keys[:100], random.choice((1, 1, 1, 5)))
+        writes = [
+            put(key, random.choice((1, 2000))) if number % 4 else DeleteRangeRequest(key=key)
+            for key in changed
+        ]
+        *_, one, other = harness.execute(txn(*writes, shortcut, general)).responses
+        assert one == other, shortcut
+
+
+def test_oldest_key_is_read_as_of_the_first_step(harness: KeyspaceHarness) -> None:
+    keyspace = harness.keyspace
+    oldest = put_numbered(keyspace, 2500)[0]
+    request = listing(sort_target="CREATE", sort_order="ASCEND", limit=1)
+    expected = harness.execute(request)
+    keyspace.now = TickingClock(1.0)
+    steps = read_range(keyspace, request)
+    next(steps)
+    harness.execute(DeleteRangeRequest(key=oldest))
+    keyspace.write()
+    assert RangeResponse.FromString(run_to_completion(steps)) == expected
+    assert keys_of(expected) == [oldest]
