@@ -17,7 +17,11 @@ COLLECTION_INTERVAL_S: Final = 0.2
 class CycleCollector:
     """Frees the reference cycles that a bug leaves behind, before they exhaust the memory."""
 
-    def __init__(self, measure_bytes: Callable[[], int] = resident_bytes) -> None:
+    def __init__(
+        self, prepare: Callable[[], None], measure_bytes: Callable[[], int] = resident_bytes
+    ) -> None:
+        """`prepare` is called before each collection."""
+        self._prepare = prepare
         self._measure_bytes = measure_bytes
         self._live_bytes = measure_bytes()
         """The resident memory after the last full collection."""
@@ -29,6 +33,7 @@ class CycleCollector:
         objects are collected if, since the last full collection, the process has doubled in size or
         has used half of its remaining memory.
         """
+        self._prepare()
         plan = plan_memory()
         free_bytes = max(plan.total_bytes - self._live_bytes, plan.min_share_bytes)
         if self._measure_bytes() <= self._live_bytes + min(self._live_bytes, free_bytes // 2):

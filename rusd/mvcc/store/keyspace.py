@@ -285,6 +285,10 @@ class Keyspace:
         """The number of live keys."""
         return len(self.state)
 
+    def hide_keys_from_collector(self) -> None:
+        """Keeps the next garbage collection from taking longer with the number of keys."""
+        self.state.keys.hide_from_collector()
+
     @property
     def index_bytes(self) -> int:
         """The approximate memory of the key index."""

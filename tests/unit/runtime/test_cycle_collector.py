@@ -24,13 +24,13 @@ def no_automatic_collection() -> Iterator[None]:
 
 def test_young_cycle_is_collected_without_growth() -> None:
     garbage = weakref.ref(Cycle())
-    CycleCollector(lambda: 1).collect()
+    CycleCollector(lambda: None, lambda: 1).collect()
     assert garbage() is None
 
 
 def test_old_cycle_is_collected_at_twice_the_size_or_half_the_free_memory() -> None:
     percent = 10
-    collector = CycleCollector(lambda: plan_memory().total_bytes * percent // 100)
+    collector = CycleCollector(lambda: None, lambda: plan_memory().total_bytes * percent // 100)
     for below, above in (19, 21), (41, 60), (79, 110), (113, 114):
         cycle = Cycle()
         garbage = weakref.ref(cycle)
@@ -42,3 +42,10 @@ def test_old_cycle_is_collected_at_twice_the_size_or_half_the_free_memory() -> N
         percent = above
         collector.collect()
         assert garbage() is None
+
+
+def test_collection_is_prepared() -> None:
+    cycles = [Cycle()]
+    garbage = weakref.ref(cycles[0])
+    CycleCollector(cycles.clear, lambda: 1).collect()
+    assert garbage() is None
