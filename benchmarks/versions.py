@@ -116,6 +116,14 @@ def _compile_commit(commit: str, directory: Path) -> str:
     return str(directory / "native")
 
 
+def resolve_version(version: str, scratch: Path) -> tuple[Path, str]:
+    """Returns the directory and the interpreter of a version. A commit is compiled in `scratch`."""
+    directory, _, python = version.partition("@")
+    if not Path(directory, "rusd", "__init__.py").exists():
+        directory = _compile_commit(version, scratch)
+    return Path(directory).resolve(), python or sys.executable
+
+
 def _compare(members: Sequence[_Server], run: Callable[[_Server], int]) -> list[float]:
     """Returns each member's event loop microseconds per request. `run` returns its requests."""
     spent: list[list[float]] = [[] for _ in members]
@@ -211,12 +219,10 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=6.0, help="of each row of three members")
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch:
-        sources: list[tuple[Path, str]] = []
-        for version in arguments.versions:
-            directory, _, python = version.partition("@")
-            if not Path(directory, "rusd", "__init__.py").exists():
-                directory = _compile_commit(version, Path(scratch, f"commit{len(sources)}"))
-            sources.append((Path(directory).resolve(), python or sys.executable))
+        sources = [
+            resolve_version(version, Path(scratch, f"commit{number}"))
+            for number, version in enumerate(arguments.versions)
+        ]
         commands = [command(*each) for each in sources]
         generators = LoadGenerators(Path(scratch))
         build_go_program("everyday")  # before several threads would build it at once
