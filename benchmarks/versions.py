@@ -145,10 +145,11 @@ def _one_round(
         for member in members:
             stack.callback(member.close)
             member.start()
-        return {
-            kind: _compare(members, lambda each, run=run: run(generators, each.port, count))
-            for kind, run in LOADS.items()
-        }
+
+        def send(kind: str, member: Member) -> int:
+            return LOADS[kind](generators, member.port, count)
+
+        return {kind: _compare(members, partial(send, kind)) for kind in LOADS}
 
 
 def _init_round(
