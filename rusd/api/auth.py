@@ -9,6 +9,7 @@ that was verified, so the login fails if the password has changed by then.
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Coroutine
+from functools import partial
 from hashlib import sha256
 from typing import Any, Final, TypeVar
 
@@ -38,6 +39,7 @@ from rusd.auth.store import AuthIdentity
 from rusd.node.proposer import Proposer
 from rusd.node.read_barrier import ReadScope
 from rusd.node.role import RoleAvailability
+from rusd.pb import login_pb2
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime.fair_semaphore import FairSemaphore
 from rusd.runtime.log import Logger
@@ -51,8 +53,13 @@ from rusd.wire.memory_budget import Reservation
 from rusd.wire.service import Responder, UnaryCall, flow_of
 
 _SERVICE: Final = "/etcdserverpb.Auth/"
+_CONSOLE_HEADER: Final = b"console"
+_JWT_LOGOUT: Final = Status(
+    Code.FAILED_PRECONDITION, "rusd: a JWT cannot be revoked, and stays valid until it expires"
+)
 
 _Request = TypeVar("_Request")
+_Work = Callable[[Responder, int, _Request], Coroutine[Any, Any, None]]
 
 _HASHING_CALL_BYTES: Final = 6 << 10
 """The memory of a call that waits for bcrypt, besides its request: a task, its coroutines and a
@@ -65,8 +72,8 @@ only one. A proxy's further logins are then told to retry, before it holds enoug
 
 
 class AuthService:
-    """Implements `etcdserverpb.Auth`. Reads are linearizable, and changes go through the
-    Raft log.
+    """Implements `etcdserverpb.Auth` and `rusd.Login`. Reads are linearizable, and changes go
+    through the Raft log.
     """
 
     def __init__(
@@ -104,7 +111,12 @@ class AuthService:
         read = self._read_rpc
         propose = self._pipeline.proposing
         with_hashing = self._password_hashing_handler
-        login = with_hashing(rpc.AuthenticateRequest.FromString, self._authenticate)
+        login = with_hashing(
+            rpc.AuthenticateRequest.FromString,
+            self._authenticate,
+            partial(self._authenticate, is_for_console=True),
+        )
+        log_out = each_request(login_pb2.LogOutRequest.FromString, self._log_out)
         add_user = with_hashing(rpc.AuthUserAddRequest.FromString, self._user_add)
         change_password = with_hashing(
             rpc.AuthUserChangePasswordRequest.FromString, self._user_change_password
@@ -133,6 +145,14 @@ class AuthService:
             change("UserAdd", add_user, "auth/user/add"),
             change("UserChangePassword", change_password, "auth/user/changepw"),
             Rpc(_SERVICE + "Authenticate", login, Access.PUBLIC, Audit.ALL, "auth/authenticate"),
+            Rpc("/rusd.Login/LogOut", log_out, Access.ANY_USER, Audit.ALL, "auth/logout"),
+            read(
+                "ListPasswordless",
+                login_pb2.ListPasswordlessRequest.FromString,
+                self._list_passwordless,
+                "auth/user/passwordless",
+                "/rusd.Login/",
+            ),
         ]
 
     # The methods below serve the Auth RPCs that only read, such as UserGet and RoleList.
@@ -143,6 +163,7 @@ class AuthService:
         parse: Callable[[bytes], _Request],
         respond: Callable[[_Request], Message],
         route: str,
+        service: str = _SERVICE,
     ) -> Rpc:
         read = Read(
             parse=parse,
@@ -151,7 +172,7 @@ class AuthService:
             execute=lambda call: respond(call.request),
             is_small=lambda _: True,
         )
-        return Rpc(_SERVICE + name, read, Access.PER_REQUEST, Audit.DENIALS, route)
+        return Rpc(service + name, read, Access.PER_REQUEST, Audit.DENIALS, route)
 
     def _scope_of(self, call: Call[Any]) -> ReadScope:
         is_own = self._is_about_caller(call.identity, call.request)
@@ -189,20 +210,38 @@ class AuthService:
     def _user_list(self, _: rpc.AuthUserListRequest) -> rpc.AuthUserListResponse:
         return rpc.AuthUserListResponse(users=self._auth_store.users())
 
+    def _list_passwordless(self, _: login_pb2.ListPasswordlessRequest) -> rpc.AuthUserListResponse:
+        users, _roles = self._auth_store.contents()
+        names = sorted(each.name for each in users if each.options.no_password)
+        return rpc.AuthUserListResponse(users=[name.decode() for name in names])
+
     def _role_get(self, request: rpc.AuthRoleGetRequest) -> rpc.AuthRoleGetResponse:
         return rpc.AuthRoleGetResponse(perm=self._auth_store.permissions(request.role))
 
     def _role_list(self, _: rpc.AuthRoleListRequest) -> rpc.AuthRoleListResponse:
         return rpc.AuthRoleListResponse(roles=self._auth_store.roles())
 
+    def _log_out(self, call: UnaryCall, _: login_pb2.LogOutRequest) -> None:
+        client, tag, _head, _message = call
+        user = client.identity.user if client.identity else ""
+        if user and self._auth_applier.tokens.signs_tokens:
+            client.fail(tag, _JWT_LOGOUT)
+        else:
+            self._proposer.propose(RequestKind.LOG_OUT, user.encode(), user, client, tag)
+
     # The methods below serve the Auth RPCs that wait for bcrypt to hash or verify a password.
 
     def _password_hashing_handler(
         self,
         parse: Callable[[bytes], _Request],
-        work: Callable[[Responder, int, _Request], Coroutine[Any, Any, None]],
+        work: _Work[_Request],
+        console_work: _Work[_Request] | None = None,
     ) -> BatchHandler:
-        async def run(caller: Responder, tag: int, request: _Request) -> None:
+        """`console_work` replaces `work` for the calls of a web console."""
+
+        async def run(
+            serve: _Work[_Request], caller: Responder, tag: int, request: _Request
+        ) -> None:
             reservation = Reservation(self._pipeline.memory, flow_of(caller))
             # Safety: a call without a user must not take the users' memory. Waiting logins have
             # their own limit, and an anonymous client is charged for its open calls.
@@ -212,7 +251,7 @@ class AuthService:
                 # disconnect, and a flood would block large calls until all were hashed.
                 reservation.set_client_paced(is_paced=True)
             try:
-                await work(caller, tag, request)
+                await serve(caller, tag, request)
             except errors.CLIENT_ERRORS as error:
                 status = errors.status_of(error)
                 is_login = isinstance(request, rpc.AuthenticateRequest)
@@ -224,12 +263,13 @@ class AuthService:
                 reservation.release()
 
         def handle(call: UnaryCall, request: _Request) -> None:
-            client, tag, _, message = call
+            client, tag, head, message = call
             is_login = isinstance(request, rpc.AuthenticateRequest)
             if is_login and not self._has_room_for_login(client.remote, len(message)):
                 client.fail(tag, errors.TOO_MANY_LOGINS)
                 return
-            task = self._tasks.start(run(client, tag, request))
+            serve = console_work if console_work and _CONSOLE_HEADER in head.metadata else work
+            task = self._tasks.start(run(serve, client, tag, request))
             if is_login:
                 self._track_login(task, client.remote, len(message))
             cancel_with_call(task, client, tag)
@@ -305,7 +345,12 @@ class AuthService:
         self._proposer.propose(kind, request.SerializeToString(), request, caller, tag)
 
     async def _authenticate(
-        self, caller: Responder, tag: int, request: rpc.AuthenticateRequest
+        self,
+        caller: Responder,
+        tag: int,
+        request: rpc.AuthenticateRequest,
+        *,
+        is_for_console: bool = False,
     ) -> None:
         await self._pipeline.barrier.confirm(ReadScope.CLUSTER)
         tokens = self._auth_applier.tokens
@@ -327,7 +372,7 @@ class AuthService:
             caller.reply(tag, header + rpc.AuthenticateResponse(token=token).SerializeToString())
             return
         is_outdated = self._availability.are_passwords_outdated
-        secret = new_secret(revision if is_outdated else 0)
+        secret = new_secret(revision if is_outdated else 0, is_for_console=is_for_console)
         login = TokenRecord(name, secret_digest(secret), sha256(hashed).digest())
         responder = _LoginResponder(caller, secret, is_hash_outdated=is_outdated)
         self._proposer.propose(RequestKind.AUTHENTICATE, login.encode(), login, responder, tag)

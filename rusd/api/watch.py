@@ -82,6 +82,7 @@ class WatchService:
         self.streams: set[WatchStream] = set()
         authenticator.store.on_permissions_changed.append(self._recheck_permissions)
         authenticator.store.on_user_invalidated.append(self._on_tokens_revoked)
+        authenticator.store.on_logout.append(self._on_logout)
         self._progress_interval_s = progress_interval
         self._loop = asyncio.get_running_loop()
         self._loop.call_later(progress_interval, self._notify_progress)
@@ -120,6 +121,10 @@ class WatchService:
         if excess > 0 and self.watcher_bytes and not self.hub.is_purging:
             for stream in _streams_of_heaviest_connection(self.streams):
                 stream.stop(errors.TOO_MANY_WATCHERS)
+
+    def _on_logout(self, user: str) -> None:
+        for stream in list(self.streams):
+            stream.on_logout(user)
 
     def _open_stream(self, stream: ServerStream) -> "WatchStream":
         opened = WatchStream(self, stream)
@@ -340,6 +345,11 @@ class WatchStream:
     def on_tokens_revoked(self, user: str) -> None:
         """Ends the stream if it authenticated with a token of `user`, whose tokens were revoked."""
         if self._user.user_name == user and self._user.has_token:
+            self.stop(errors.LOGIN_EXPIRED)
+
+    def on_logout(self, user: str) -> None:
+        """Ends the stream if it authenticated with a console token that `user` has just ended."""
+        if self._user.user_name == user and self._user.has_console_token:
             self.stop(errors.LOGIN_EXPIRED)
 
     # --- `WatchSink`, called by the watch hub to deliver events ------------------------------

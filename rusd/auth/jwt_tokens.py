@@ -126,6 +126,9 @@ class JwtTokens:
     def revoke_user(self, user: str) -> None:
         pass
 
+    def log_out(self, user: str, index: int) -> None:
+        pass
+
     def clear(self) -> None:
         pass
 

@@ -7,6 +7,9 @@ SHA-256.
 On a standby cluster whose copy of the passwords may be outdated, the secret ends with the auth
 revision at which the password was valid. The SHA-256 covers that revision, so the client cannot
 change it.
+
+The secret of a web console's token begins with `console-`, which the SHA-256 covers as well. A
+logout ends all such tokens of its user, because each member's console has a login of its own.
 """
 
 import re
@@ -27,6 +30,7 @@ DEFAULT_TOKEN_TTL_S: Final = 300
 
 _SECRET_ALPHABET: Final = string.ascii_letters
 _SECRET_LENGTH: Final = 16
+CONSOLE_PREFIX: Final = "console-"
 _LOG_INDEX_PATTERN: Final = re.compile(r"[1-9][0-9]{0,19}")
 _TOKEN_BYTES: Final = 560
 """The approximate memory that one token takes.
@@ -102,6 +106,9 @@ class TokenProvider(Protocol):
     def revoke_user(self, user: str) -> None:
         """Revokes a user's tokens. This does nothing for JWTs, which cannot be revoked."""
 
+    def log_out(self, user: str, index: int) -> None:
+        """Revokes the console tokens that a user has got up to the log entry `index`."""
+
     def clear(self) -> None:
         """Revokes all tokens that can be revoked."""
 
@@ -123,6 +130,9 @@ class NoTokens:
         pass
 
     def revoke_user(self, user: str) -> None:
+        pass
+
+    def log_out(self, user: str, index: int) -> None:
         pass
 
     def clear(self) -> None:
@@ -151,6 +161,8 @@ class SimpleTokens:
         """The user and the expiry time of each token, in order of expiry."""
         self._keys_by_user: dict[str, OrderedDict[_TokenKey, None]] = {}
         """The keys of `_tokens` for each user who has any, in the same order."""
+        self._logouts: dict[str, int] = {}
+        """The log index of the last logout of each user who has had tokens ever since."""
 
     def resolve(self, token: str) -> AuthIdentity:
         secret, dot, text = token.partition(".")
@@ -165,6 +177,8 @@ class SimpleTokens:
         if found is None or found[1] <= now:
             raise InvalidAuthTokenError
         user = found[0]
+        if index <= self._logouts.get(user, 0) and secret.startswith(CONSOLE_PREFIX):
+            raise InvalidAuthTokenError
         self._tokens[key] = (user, now + self._ttl)
         self._tokens.move_to_end(key)
         self._keys_by_user[user].move_to_end(key)
@@ -192,29 +206,35 @@ class SimpleTokens:
         keys = self._keys_by_user[user]
         del keys[key]
         if not keys:
-            del self._keys_by_user[user]
+            self.revoke_user(user)
 
     def revoke_user(self, user: str) -> None:
         for key in self._keys_by_user.pop(user, ()):
             del self._tokens[key]
+        self._logouts.pop(user, None)
+
+    def log_out(self, user: str, index: int) -> None:
+        if user in self._keys_by_user:
+            self._logouts[user] = index
 
     def clear(self) -> None:
         self._tokens.clear()
         self._keys_by_user.clear()
+        self._logouts.clear()
 
 
-def new_secret(auth_revision: int = 0) -> str:
+def new_secret(auth_revision: int = 0, *, is_for_console: bool = False) -> str:
     """Returns the random secret for a new simple token, with `auth_revision` unless that is 0."""
     # The letters are the digits of one random number, because each draw is a system call.
     base = len(_SECRET_ALPHABET)
     number = secrets.randbelow(base**_SECRET_LENGTH)
     letters = "".join(_SECRET_ALPHABET[number // base**at % base] for at in range(_SECRET_LENGTH))
-    return f"{letters}{auth_revision or ''}"
+    return f"{CONSOLE_PREFIX if is_for_console else ''}{letters}{auth_revision or ''}"
 
 
 def login_revision(token: str) -> int:
     """Returns the auth revision that `new_secret` has put into a valid simple token, or 0."""
-    return int(token.partition(".")[0][_SECRET_LENGTH:] or 0)
+    return int(token.removeprefix(CONSOLE_PREFIX).partition(".")[0][_SECRET_LENGTH:] or 0)
 
 
 def secret_digest(secret: str) -> bytes:

@@ -102,6 +102,8 @@ class AuthStore:
         They run before the `on_change` listeners, so that such a user's client is told to log in
         again rather than that it lacks a permission.
         """
+        self.on_logout: list[Callable[[str], None]] = []
+        """Listeners called, after those of `on_change`, with each user that has logged out."""
         self.on_user_deleted: list[Callable[[str], None]] = []
         """Listeners that `delete_user` calls at once, because the name may soon be another user's.
         They must not raise.
@@ -111,6 +113,7 @@ class AuthStore:
         permissions may have changed. They are not called for a change that affects no user.
         """
         self._invalidated_users: list[str] = []
+        self._logged_out_users: set[str] = set()
         self._affected_users: set[str] | None = set()
         """The users for `on_permissions_changed`; None for everyone, anonymous clients included."""
         self._grantees_by_role: dict[str, set[str]] = {}
@@ -517,6 +520,11 @@ class AuthStore:
         if self._affected_users is not None:
             self._affected_users.update(affected_users)
 
+    def note_logout(self, name: str) -> None:
+        """Records for the listeners that some tokens of a user have ended."""
+        self._logged_out_users.add(name)
+        self._mark_changed(())
+
     def notify_listeners(self) -> None:
         """Notifies the listeners of the changes since the last call.
 
@@ -533,6 +541,10 @@ class AuthStore:
                 invalidate(name)
         for listener in self.on_change:
             listener()
+        while self._logged_out_users:
+            name = self._logged_out_users.pop()
+            for end_streams in self.on_logout:
+                end_streams(name)
         if affected:
             for recheck in self.on_permissions_changed:
                 recheck(affected)

@@ -49,6 +49,7 @@ FEATURE_MIN_LEVELS: Final[Mapping[str, int]] = {
     "rule REQUESTS_OUTLIVE_AUTH_CHANGES_LEVEL": 4,
     "row auth_valid_since/": 4,
     "entry SETTING": 4,
+    "entry LOG_OUT": 4,
     # `rusd recover` writes these two fields at any level, because it forces a new cluster.
     "field rusdmembership.Resolution.recovery_time_us": 4,
     "field rusdmembership.Superseded.is_recovery": 4,

@@ -6,7 +6,12 @@ from collections.abc import Callable, Iterable
 from hashlib import sha256
 from typing import Any, Final
 
-from rusd.auth.errors import AuthFailedError, AuthNotEnabledError, PermissionNotGivenError
+from rusd.auth.errors import (
+    AuthFailedError,
+    AuthNotEnabledError,
+    PermissionNotGivenError,
+    UserEmptyError,
+)
 from rusd.auth.simple_tokens import NoTokens, TokenProvider, TokenRecord
 from rusd.auth.store import AuthStore, RowWrites
 from rusd.mvcc.execution.txn import WriteResult
@@ -21,6 +26,7 @@ AUTH_PARSERS: Final[dict[int, Callable[[bytes], Any]]] = {
     RequestKind.AUTH_ENABLE: rpc_pb2.AuthEnableRequest.FromString,
     RequestKind.AUTH_DISABLE: rpc_pb2.AuthDisableRequest.FromString,
     RequestKind.AUTHENTICATE: TokenRecord.decode,
+    RequestKind.LOG_OUT: bytes.decode,
     RequestKind.USER_ADD: rpc_pb2.AuthUserAddRequest.FromString,
     RequestKind.USER_DELETE: rpc_pb2.AuthUserDeleteRequest.FromString,
     RequestKind.USER_CHANGE_PASSWORD: rpc_pb2.AuthUserChangePasswordRequest.FromString,
@@ -33,7 +39,10 @@ AUTH_PARSERS: Final[dict[int, Callable[[bytes], Any]]] = {
 }
 """The parser for the message of each kind of auth request."""
 
-ADMIN_KINDS: Final = frozenset(AUTH_PARSERS) - {RequestKind.AUTHENTICATE}
+TOKEN_KINDS: Final = frozenset((RequestKind.AUTHENTICATE, RequestKind.LOG_OUT))
+"""The requests that change only tokens. The proposing member has checked their user."""
+
+ADMIN_KINDS: Final = frozenset(AUTH_PARSERS) - TOKEN_KINDS
 """The requests that require the root role while auth is enabled."""
 
 
@@ -50,6 +59,7 @@ class AuthApplier:
             RequestKind.AUTH_ENABLE: self._enable,
             RequestKind.AUTH_DISABLE: self._disable,
             RequestKind.AUTHENTICATE: self._authenticate,
+            RequestKind.LOG_OUT: self._log_out,
             RequestKind.USER_ADD: self._user_add,
             RequestKind.USER_DELETE: self._user_delete,
             RequestKind.USER_CHANGE_PASSWORD: self._user_change_password,
@@ -117,6 +127,15 @@ class AuthApplier:
             self.tokens.add(login, index)
         response = rpc.AuthenticateResponse(token=f".{index}")
         return self._keyspace.revision, response.SerializeToString()
+
+    def _log_out(self, user: str) -> WriteResult:
+        if not self.store.enabled:
+            raise AuthNotEnabledError
+        if not user:
+            raise UserEmptyError
+        self.tokens.log_out(user, self._keyspace.consistent_index.log_index + 1)
+        self.store.note_logout(user)
+        return self._keyspace.revision, b""
 
     def _user_add(self, request: rpc.AuthUserAddRequest) -> WriteResult:
         hashed = request.hashedPassword.encode()

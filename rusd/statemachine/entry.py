@@ -81,6 +81,8 @@ class RequestKind(IntEnum):
     """Records a member's public key (`MemberKey` in `peer.proto`)."""
     SETTING = 34
     """Changes one of the cluster's settings (`SettingChange` in `settings.proto`)."""
+    LOG_OUT = 35
+    """Ends the console tokens of the user whose name is its message."""
 
 
 class EntryRequest:

@@ -181,6 +181,7 @@ RUSD_ONLY_BODIES = {
     "/v3/config/unset": '{"name":"max-txn-ops"}',
     "/v3/quota/set": '{"max_keys":"1000000"}',
     "/v3/quota/list": "{}",
+    "/v3/auth/user/passwordless": "{}",
     "/v3/quota/delete": "{}",
     "/v3/standby/abort": "{}",
     "/v3/insight/lastdeletion": f'{{"key":"{FOO}"}}',
@@ -190,6 +191,7 @@ RUSD_ONLY_BODIES = {
 ARCHIVE_PATHS = {"/v3/insight/keysat", "/v3/insight/archivedhistory"}
 """The rusd-specific paths that need a backup archive."""
 ADD_READ_REPLICA_PATH = "/v3/overview/addreadreplica"
+LOGOUT_PATH = "/v3/auth/logout"
 SWITCHOVER_PATHS = {f"/v3/standby/{name}" for name in ("promote", "follow")}
 UNEXPECTED_BODIES = ["[]", "null", "{", "no JSON", '{"no_such_field":[{"a":null}]}']
 EMPTY_BODIES = ["", "{}"]
@@ -211,7 +213,7 @@ def test_every_gateway_route_is_covered() -> None:
         | RUSD_ONLY_BODIES.keys()
         | ARCHIVE_PATHS
         | SWITCHOVER_PATHS
-        | {DOWNGRADE_PATH, ADD_READ_REPLICA_PATH}
+        | {DOWNGRADE_PATH, ADD_READ_REPLICA_PATH, LOGOUT_PATH}
         == ROUTES.keys()
     )
 
@@ -227,6 +229,10 @@ def test_gateway_rejects_a_read_replica_with_invalid_urls(subject: Member) -> No
     response = post(subject, ADD_READ_REPLICA_PATH, '{"peerURLs":["no URL"]}')
     assert response.status == 400
     assert "member URLs are invalid" in str(response.body)
+
+
+def test_gateway_rejects_a_logout_without_authentication(subject: Member) -> None:
+    assert "authentication is not enabled" in str(post(subject, LOGOUT_PATH, "{}").body)
 
 
 @pytest.mark.parametrize("path", sorted(SWITCHOVER_PATHS))

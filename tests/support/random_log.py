@@ -39,7 +39,13 @@ FEATURES: Final = {
         Kind.COMPACT,
     ),
     "quotas": (Kind.QUOTA_SET, Kind.QUOTA_DELETE, Kind.QUOTA_COUNT, Kind.DELETE_RANGE),
-    "logins": (Kind.AUTH_ENABLE, Kind.AUTH_DISABLE, Kind.AUTHENTICATE, Kind.USER_CHANGE_PASSWORD),
+    "logins": (
+        Kind.AUTH_ENABLE,
+        Kind.AUTH_DISABLE,
+        Kind.AUTHENTICATE,
+        Kind.LOG_OUT,
+        Kind.USER_CHANGE_PASSWORD,
+    ),
     "users": (Kind.USER_ADD, Kind.USER_DELETE, Kind.USER_GRANT_ROLE, Kind.USER_REVOKE_ROLE),
     "roles": (
         Kind.ROLE_ADD,
@@ -209,6 +215,9 @@ class RandomLog:
 
     def _authenticate(self) -> bytes:
         return TokenRecord("ann", bytes(32), sha256(self._pick("xy").encode()).digest()).encode()
+
+    def _log_out(self) -> bytes:
+        return b"ann"
 
     def _user_add(self) -> rpc.AuthUserAddRequest:
         return rpc.AuthUserAddRequest(name="ann", hashedPassword=self._pick("xy"))

@@ -23,6 +23,7 @@ _STATUS_METHODS: Final = (
     "/etcdserverpb.Cluster/MemberList",
     "/etcdserverpb.Maintenance/Status",
     "/etcdserverpb.Auth/Authenticate",
+    "/rusd.Login/LogOut",
 )
 """The path prefixes of the methods that change nothing and reveal no keys."""
 _ADMIN_METHODS: Final = (

@@ -29,6 +29,7 @@ from typing import Any, Final
 import rusd
 from rusd.pb import auth_pb2 as auth
 from rusd.pb import rpc_pb2 as rpc
+from rusd.pb.login_pb2 import LogOutRequest
 from rusd.pb.quota_pb2 import PrefixQuota, QuotaDeleteRequest, QuotaListRequest
 from rusd.pb.settings_pb2 import ConfigSetRequest
 from rusd.raft.confchange import ConfChange
@@ -147,6 +148,7 @@ def _record_release(fixtures: Path, member: Member, content: bytes) -> None:
     directory = member.data_dir.parent
     backup = directory / "backup"
     save = ("snapshot", "save", str(backup), "--endpoints", member.client_url)
+    call_by_type(member, LogOutRequest(), *ROOT_CREDENTIALS)
     subprocess.run([*member.command, *save, "--user", ":".join(ROOT_CREDENTIALS)], check=True)
     member.stop()
     # Otherwise a test that opens the data would write to the archive's directory.

@@ -64,6 +64,7 @@ WAITING_CALLS: Final[list[tuple[str, dict[str, Any], str]]] = [
     ("Auth/AuthStatus", {}, "barrier time"),
     ("Auth/UserGet", {"name": "reader"}, "barrier time"),
     ("Auth/UserList", {}, "barrier time"),
+    ("Login/ListPasswordless", {}, "barrier time"),
     ("Auth/RoleGet", {"role": "reader"}, "barrier time"),
     ("Auth/RoleList", {}, "barrier time"),
     ("Standby/Status", {"linearizable": True, "with_quotas": True}, "barrier time"),
@@ -83,7 +84,7 @@ OTHER_METHODS: Final = {
         KV/Compact Lease/LeaseGrant Lease/LeaseRevoke Maintenance/Alarm Quota/Set Quota/Delete
         Auth/AuthEnable Auth/AuthDisable Auth/Authenticate Auth/UserAdd Auth/UserDelete
         Auth/UserChangePassword Auth/UserGrantRole Auth/UserRevokeRole Auth/RoleAdd Auth/RoleDelete
-        Auth/RoleGrantPermission Auth/RoleRevokePermission""",
+        Auth/RoleGrantPermission Auth/RoleRevokePermission Login/LogOut""",
     "an operator's command is authorized when it starts": """
         Cluster/MemberAdd Cluster/MemberRemove Cluster/MemberUpdate Cluster/MemberPromote
         Maintenance/Defragment Maintenance/MoveLeader Maintenance/Downgrade Maintenance/Snapshot

@@ -94,6 +94,24 @@ def test_token_with_unapplied_index_raises_token_ahead() -> None:
     assert not member.accepts(token)
 
 
+def test_logout_ends_only_the_earlier_console_tokens_of_its_user() -> None:
+    member = TokenHarness()
+    member.applied = 9
+
+    def log_in(user, index, *, is_for_console):
+        secret = new_secret(7, is_for_console=is_for_console)
+        member.tokens.add(TokenRecord(user, secret_digest(secret), b""), index)
+        return f"{secret}.{index}"
+
+    ended = log_in("a", 1, is_for_console=True)
+    kept = [log_in("a", 2, is_for_console=False), log_in("b", 3, is_for_console=True)]
+    member.tokens.log_out("a", 4)
+    kept.append(log_in("a", 5, is_for_console=True))
+    assert not accepts_token(member.tokens, ended)
+    assert not accepts_token(member.tokens, ended.removeprefix("console-"))
+    assert all(accepts_token(member.tokens, each) and login_revision(each) == 7 for each in kept)
+
+
 def test_revoke_user_affects_only_that_users_tokens() -> None:
     member = TokenHarness()
     first = member.log_in("a")

@@ -67,6 +67,7 @@ OWN_CLUSTER: Final = {
     "Maintenance/Alarm",
     "Auth/AuthStatus",
     "Auth/Authenticate",
+    "Login/LogOut",
     "Standby/Abort",
     "Config/Set",
     "Config/Unset",

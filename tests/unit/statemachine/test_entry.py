@@ -88,6 +88,7 @@ def test_stored_entry_format_is_stable() -> None:
         ("AUTOMATIC_ALARM", 32),
         ("MEMBER_KEY", 33),
         ("SETTING", 34),
+        ("LOG_OUT", 35),
     ]
     origin = b"\x01" + bytes(7)
     sequence = b"\x02" + bytes(7)

@@ -90,6 +90,7 @@ COVERAGE: Final = {
     "/rusd.Overview/Members": Coverage(),
     "/rusd.Overview/Diagnostics": Coverage(),
     **{f"/rusd.Config/{name}": Coverage() for name in ("Set", "Unset", "Show")},
+    **{f"/rusd.Login/{name}": Coverage() for name in ("LogOut", "ListPasswordless")},
     "/rusd.Quota/Set": Coverage(),
     "/rusd.Quota/Delete": Coverage(),
     "/rusd.Quota/List": Coverage(),
