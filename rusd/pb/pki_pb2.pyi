@@ -117,7 +117,7 @@ class IssueRequest(_message.Message):
     def __init__(self, kind: _Optional[_Union[Record.Kind, str]] = ..., name: _Optional[str] = ..., public_key: _Optional[str] = ..., lifetime_s: _Optional[int] = ..., hosts: _Optional[_Iterable[str]] = ..., holder: _Optional[str] = ...) -> None: ...
 
 class IssueResponse(_message.Message):
-    __slots__ = ("header", "record", "certificate", "ca", "peer_certificate", "peer_ca", "endpoints")
+    __slots__ = ("header", "record", "certificate", "ca", "peer_certificate", "peer_ca", "endpoints", "ca_digest")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     RECORD_FIELD_NUMBER: _ClassVar[int]
     CERTIFICATE_FIELD_NUMBER: _ClassVar[int]
@@ -125,6 +125,7 @@ class IssueResponse(_message.Message):
     PEER_CERTIFICATE_FIELD_NUMBER: _ClassVar[int]
     PEER_CA_FIELD_NUMBER: _ClassVar[int]
     ENDPOINTS_FIELD_NUMBER: _ClassVar[int]
+    CA_DIGEST_FIELD_NUMBER: _ClassVar[int]
     header: _rpc_pb2.ResponseHeader
     record: Record
     certificate: str
@@ -132,7 +133,8 @@ class IssueResponse(_message.Message):
     peer_certificate: str
     peer_ca: str
     endpoints: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., record: _Optional[_Union[Record, _Mapping]] = ..., certificate: _Optional[str] = ..., ca: _Optional[str] = ..., peer_certificate: _Optional[str] = ..., peer_ca: _Optional[str] = ..., endpoints: _Optional[_Iterable[str]] = ...) -> None: ...
+    ca_digest: bytes
+    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., record: _Optional[_Union[Record, _Mapping]] = ..., certificate: _Optional[str] = ..., ca: _Optional[str] = ..., peer_certificate: _Optional[str] = ..., peer_ca: _Optional[str] = ..., endpoints: _Optional[_Iterable[str]] = ..., ca_digest: _Optional[bytes] = ...) -> None: ...
 
 class JoinRequest(_message.Message):
     __slots__ = ("attempt", "peer_url", "name", "host_name", "replaces", "is_read_replica", "may_remove", "is_returning", "cluster_id", "records")

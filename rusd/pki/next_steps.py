@@ -16,6 +16,7 @@ def next_steps(pki_dir: str) -> str:
         **(steps if count < 3 or count % 2 == 0 else {}),
         "rusd status": "show the members and their health",
         "rusd cert issue USER --prefix /app/": "create an application's user and certificate",
+        "rusd cert console USER": "get a browser into the web console, as a new administrator",
         "rusd doctor": "look for problems, such as a missing backup",
     }
     summary = {

@@ -32,6 +32,9 @@ from rusd.pki.authority import CertificateAuthority, Credential, decode_key
 
 Port = Literal["client", "peer"]
 ROOT_USER: Final = "root"
+MAX_NAME_BYTES: Final = 64
+"""The longest common name (RFC 5280, appendix A)."""
+CONSOLE_HOLDER_PREFIX: Final = "console of "
 KUBERNETES_USER: Final = "kube-apiserver"
 SHORT_SERIAL_DIGITS: Final = 12
 """How much of a serial number is shown, and must be given."""
@@ -248,6 +251,22 @@ def server_chain(state: pb.State, leaf: x509.Certificate) -> str:
     oldest = issuers[0].cross_certificate or issuers[0].certificate
     later = [_cross_certificate(*pair) for pair in pairwise(issuers)]
     return encode(leaf) + "".join(reversed(later)) + oldest
+
+
+def console_user(record: pb.Record) -> str:
+    """Returns the user for whom `rusd cert console` has issued a certificate of root, or ""."""
+    is_for_console = (record.kind, record.user) == (pb.Record.USER, ROOT_USER)
+    if is_for_console and record.holder.startswith(CONSOLE_HOLDER_PREFIX):
+        return record.holder.removeprefix(CONSOLE_HOLDER_PREFIX)
+    return ""
+
+
+def belongs_to(record: pb.Record, user: str) -> bool:
+    """Returns whether a certificate has a user's name, or is for that user's console."""
+    return record.kind == pb.Record.USER and user in (
+        record.user,
+        console_user(record) or record.user,
+    )
 
 
 def record_of(certificate: x509.Certificate, kind: pb.Record.Kind, holder: str = "") -> pb.Record:

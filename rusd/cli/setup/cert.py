@@ -13,6 +13,7 @@ from typing import Final
 
 import click
 import yaml
+from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.hashes import SHA1
 from cryptography.hazmat.primitives.serialization import PrivateFormat, pkcs12
 
@@ -67,6 +68,15 @@ def _one_argument(args: Sequence[str], what: str) -> str:
     return args[0]
 
 
+def _user_argument(args: Sequence[str]) -> str:
+    user = _one_argument(args, "user")
+    if "/" in user or user == "rusd-ca":
+        raise bad_arguments_error("the user's name cannot be that of its files")
+    if not 0 < len(user.encode()) <= pki.MAX_NAME_BYTES:
+        raise bad_arguments_error(f"a name must have 1 to {pki.MAX_NAME_BYTES} bytes")
+    return user
+
+
 def _check_host(host: str) -> None:
     """Raises CommandError unless a certificate can name `host`."""
     try:
@@ -115,6 +125,34 @@ def _write_files(directory: Path, files: Mapping[str, str | bytes], record: pb.R
     _echo(f"Issued a certificate for {owner}, valid until {_format_expiry(record)}:")
     for name in files:
         _echo(f"    {directory / name}")
+
+
+def _write_browser_files(
+    session: CommandSession,
+    directory: Path,
+    user: str,
+    key: ec.EllipticCurvePrivateKey,
+    response: pb.IssueResponse,
+    password: str,
+    *,
+    is_new: bool,
+) -> None:
+    """Writes a PKCS #12 file, and prints the steps to the console. If the user `is_new`, the file's
+    `password` is also that of the login.
+    """
+    leaf, *cross = pki.decode_all(response.certificate)
+    bundle = pkcs12.serialize_key_and_certificates(
+        user.encode(), key, leaf, cross, _PKCS12_ENCRYPTION.build(password.encode())
+    )
+    _write_files(directory, {"rusd-ca.crt": response.ca, f"{user}.p12": bundle}, response.record)
+    passwd = session.suggest("rusd ctl user passwd", user)
+    how = "the same password" if is_new else f"its own password, which `{passwd}` sets"
+    _echo(
+        "On the computer with the browser:\n"
+        f"    1. Import {user}.p12 as your certificate, with the password {password}\n"
+        "    2. Import rusd-ca.crt as a trusted authority.\n"
+        f"    3. Open {response.endpoints[0]}/console and log in as {user}, with {how}."
+    )
 
 
 def _ensure_user(
@@ -169,9 +207,7 @@ def issue(
     It writes USER.crt, USER.key and rusd-ca.crt, and creates the user if necessary. To renew a
     certificate, repeat the command. The previous one stays valid until it expires or is revoked.
     """
-    user = _one_argument(args, "user")
-    if "/" in user or user == "rusd-ca":
-        raise bad_arguments_error("the user's name cannot be that of its files")
+    user = _user_argument(args)
     directory = Path(out)
     _prepare_output(directory, "rusd-ca.crt", f"{user}.crt", f"{user}.key")
     existing = session.call(etcd.ROLE_LIST, rpc.AuthRoleListRequest()).roles
@@ -187,34 +223,43 @@ def issue(
     # get one, so each gets a random one, which is shown only for a browser.
     login = secrets.token_hex(_PASSWORD_BYTES)
     is_new = _ensure_user(session, user, (*role, *prefix_roles), login)
-    files: dict[str, str | bytes] = {"rusd-ca.crt": response.ca}
     if browser:
-        password = secrets.token_hex(_PASSWORD_BYTES)
-        leaf, *cross = pki.decode_all(response.certificate)
-        files[f"{user}.p12"] = pkcs12.serialize_key_and_certificates(
-            user.encode(), key, leaf, cross, _PKCS12_ENCRYPTION.build(password.encode())
-        )
-        console = f"{response.endpoints[0]}/console"
-        how = f"the password {login}" if is_new else "its password, which root by default lacks"
-        advice = (
-            f"In the browser's settings, import the .p12 file with the password {password},\n"
-            f"and trust rusd-ca.crt. Then open {console},\nand log in as {user} with {how}"
-        )
-    else:
-        files |= {f"{user}.crt": response.certificate, f"{user}.key": encode_key(key)}
-        paths = {
-            x: str(directory / y) for x, y in zip(("cacert", "cert", "key"), files, strict=True)
-        }
-        flags = {"endpoints": ",".join(response.endpoints), **paths}
-        example = format_command("rusd ctl member list", flags=flags)
-        advice = f"Try it, or give etcdctl the same flags:\n    {example}"
-        if is_new:
-            advice += (
-                "\nA client of the JSON gateway, such as curl or Patroni, also needs a password:\n"
-                f"    {session.suggest('rusd ctl user passwd', user)}"
-            )
+        _write_browser_files(session, directory, user, key, response, login, is_new=is_new)
+        return
+    files: dict[str, str | bytes] = {
+        "rusd-ca.crt": response.ca,
+        f"{user}.crt": response.certificate,
+        f"{user}.key": encode_key(key),
+    }
     _write_files(directory, files, response.record)
-    _echo(advice)
+    paths = {x: str(directory / y) for x, y in zip(("cacert", "cert", "key"), files, strict=True)}
+    flags = {"endpoints": ",".join(response.endpoints), **paths}
+    example = format_command("rusd ctl member list", flags=flags)
+    _echo(f"Try it, or give etcdctl the same flags:\n    {example}")
+    if is_new:
+        _echo(
+            "A client of the JSON gateway, such as curl or Patroni, also needs a password:\n"
+            f"    {session.suggest('rusd ctl user passwd', user)}"
+        )
+
+
+@command("console", "USER", flag("out", TEXT, ".", "The directory for the files."), _VALID_FOR)
+def console(session: CommandSession, args: tuple[str, ...], out: str, valid_for: int) -> None:
+    """Let an administrator use the web console.
+
+    It gives USER the root role, and creates that user if necessary. The browser gets a certificate
+    of root, with which USER can also invite machines and issue certificates from the page. It ends
+    when USER is deleted. For a user with fewer permissions, run `rusd cert issue --browser`.
+    """
+    user = _user_argument(args)
+    directory = Path(out)
+    _prepare_output(directory, "rusd-ca.crt")
+    holder = pki.CONSOLE_HOLDER_PREFIX + user
+    request = pb.IssueRequest(name=pki.ROOT_USER, holder=holder, lifetime_s=valid_for)
+    key, response = methods.issue(session, request)
+    password = secrets.token_hex(_PASSWORD_BYTES)
+    is_new = _ensure_user(session, user, [pki.ROOT_USER], password)
+    _write_browser_files(session, directory, user, key, response, password, is_new=is_new)
 
 
 @command(
@@ -310,7 +355,7 @@ def list_certificates(session: CommandSession, args: tuple[str, ...]) -> None:
         user = "" if record.kind == pb.Record.INVITATION else record.user
         purpose = _PORTS.get(record.file) or _KINDS.get(record.kind, "")
         if record.kind == pb.Record.USER and record.holder:
-            purpose = "exported context {}"
+            purpose = "{}" if pki.console_user(record) else "exported context {}"
         expiry = "renews itself" if record.file else _format_expiry(record)
         serial = record.serial[: pki.SHORT_SERIAL_DIGITS]
         table.rows.append((serial, user, purpose.format(record.holder), expiry, status))
@@ -328,7 +373,7 @@ def revoke(session: CommandSession, args: tuple[str, ...]) -> None:
     listed = methods.call(session, methods.LIST, pb.ListRequest()).records
     # The certificates that members hold for root are revoked only by serial number. Otherwise one
     # command would cut off all of them.
-    records = [each for each in listed if each.kind == pb.Record.USER and each.user == wanted]
+    records = [each for each in listed if pki.belongs_to(each, wanted)]
     if not records and len(wanted) >= pki.SHORT_SERIAL_DIGITS:
         digits = wanted.lower()
         records = [x for x in listed if x.serial.startswith(digits) or x.serial.endswith(digits)]
@@ -390,6 +435,7 @@ cert = group(
     "cert",
     "Issue and revoke certificates, and rotate the CA.",
     issue,
+    console,
     kubeadm,
     member,
     list_certificates,

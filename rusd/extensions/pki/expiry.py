@@ -23,6 +23,8 @@ def holder_of(record: pb.Record) -> str:
     """Returns whose certificate a USER or a MEMBER record is, for a message."""
     if record.kind == pb.Record.MEMBER:
         return f"the member {record.holder}"
+    if pki.console_user(record):
+        return f"the {record.holder}"
     return f"the exported context {record.holder}" if record.holder else record.user
 
 
@@ -30,6 +32,8 @@ def renewal_advice(record: pb.Record) -> str:
     """Returns how to replace the certificate of a USER or a MEMBER record."""
     if record.kind == pb.Record.MEMBER:
         return f"`rusd cert member {quote_word(record.holder)} --host HOST` and install its files"
+    if user := pki.console_user(record):
+        return f"`rusd cert console {quote_word(user)}` and import its file into the browser"
     if record.holder:
         export = f"`rusd context export {quote_word(record.holder)}`"
         return f"{export}, remove the old context, and import that file"

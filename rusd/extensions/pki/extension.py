@@ -88,7 +88,15 @@ class PkiExtension(Extension):
             self._commit_later,
         )
         self._service = PkiService(
-            self.config, keeper, sync, self._holders, state, node, self._has_foreign_ca, self.log
+            self.config,
+            keeper,
+            sync,
+            self._holders,
+            state,
+            node,
+            self._has_foreign_ca,
+            self._console_user,
+            self.log,
         )
 
     def serve(self, _api: ClientApi) -> Sequence[Rpc]:
@@ -184,6 +192,18 @@ class PkiExtension(Extension):
     def _has_foreign_ca(self, remote: str) -> bool:
         connections = self._tls.client_connections()
         return any(x.remote == remote and not self.ledger.is_own(x.ca) for x in connections)
+
+    def _console_user(self, remote: str) -> str:
+        urls = *self.config.listen_client_urls, *self.config.listen_client_http_urls
+        # Safety: a connection without a certificate could have the same address and port.
+        if not all(each.is_secure for each in urls):
+            return ""
+        users = {
+            pki.console_user(self.ledger.records.get(pki.serial_of(x.leaf), pb.Record()))
+            for x in self._tls.client_connections()
+            if x.remote == remote
+        }
+        return users.pop() if len(users) == 1 else ""
 
     def _outdated_clients(self) -> list[str]:
         trusted = pki.trusted(self.ledger.cas, "client")

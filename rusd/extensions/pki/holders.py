@@ -6,6 +6,7 @@ from rusd.extensions.pki.keeper import StateKeeper
 from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity, display_name
 from rusd.pb import pki_pb2 as pb
 from rusd.pb.rpc_pb2 import Member
+from rusd.pki import state as pki
 from rusd.server.extension import ReplicatedState
 
 
@@ -161,7 +162,7 @@ class HolderTracker:
         # revision is ignored, because a restore may have taken it back.
         self._revoke(
             lambda record: (
-                (record.kind, record.user) == (pb.Record.USER, name)
+                pki.belongs_to(record, name)
                 and (self._has_caught_up() or record.auth_revision <= self._auth_store.revision)
             )
         )

@@ -1,4 +1,10 @@
-"""The Pki service, behind `rusd invite`, `rusd join` and `rusd cert`."""
+"""The Pki service, behind `rusd invite`, `rusd join` and `rusd cert`.
+
+Only a caller with root's certificate gets a grant. The JSON gateway ignores certificates, because
+a browser presents its own for other sites' requests too, and a proxy for all its clients. So the
+console needs two credentials to call Issue: the certificate of root that `rusd cert console` has
+issued for one user, and that user's token. No method that returns the CAs' keys has an HTTP route.
+"""
 
 import asyncio
 import hashlib
@@ -44,8 +50,11 @@ _ROOT_CERTIFICATE_NEEDED: Final = Status(
     "rusd: permission denied: this needs a certificate of the user root from the cluster's own CA, "
     "such as that of a machine's context or of `rusd context export`",
 )
-_MAX_NAME_BYTES: Final = 64
-"""The longest common name (RFC 5280, appendix A)."""
+_CONSOLE_CERTIFICATE_NEEDED: Final = Status(
+    Code.PERMISSION_DENIED,
+    "rusd: permission denied: the browser needs the certificate that `rusd cert console` issues "
+    "for the user who is logged in",
+)
 
 
 class PkiService:
@@ -60,9 +69,12 @@ class PkiService:
         state: ReplicatedState,
         node: Node,
         has_foreign_ca: Callable[[str], bool],
+        console_user: Callable[[str], str],
         log: Logger,
     ) -> None:
-        """`has_foreign_ca` returns whether the client at an address is from an operator's CA."""
+        """`has_foreign_ca` returns whether the client at an address is from an operator's CA.
+        `console_user` returns the user for whose console its certificate was issued, or "".
+        """
         self._url = config.advertise_client_urls[0].text
         self._keeper = keeper
         self._ledger = keeper.ledger
@@ -78,13 +90,14 @@ class PkiService:
         self._auth_store = state.auth_store
         self._node = node
         self._has_foreign_ca = has_foreign_ca
+        self._console_user = console_user
         self._log = log
         self._tasks = BackgroundTasks()
 
     def rpcs(self) -> list[Rpc]:
-        """Returns the service's RPCs. They have no HTTP routes."""
+        """Returns the service's RPCs."""
         return [
-            self._rpc("Issue", pb.IssueRequest, self._issue, grants=True),
+            self._rpc("Issue", pb.IssueRequest, self._issue, grants=True, route="pki/issue"),
             self._rpc("Join", pb.JoinRequest, self._join, Access.PER_REQUEST),
             self._rpc("List", pb.ListRequest, self._list, audit=Audit.DENIALS),
             self._rpc("Revoke", pb.RevokeRequest, self._revoke),
@@ -105,6 +118,7 @@ class PkiService:
         audit: Audit = Audit.ALL,
         *,
         grants: bool = False,
+        route: str = "",
     ) -> Rpc:
         """Declares an RPC. `serve` gets the common name of the caller's certificate."""
 
@@ -122,8 +136,14 @@ class PkiService:
                 client.reply(tag, self._node.headers.encode(0, body))
 
         def handle(call: UnaryCall, request: _Request) -> None:
-            client, tag, _, _ = call
+            client, tag, head, _ = call
             caller = client.common_name or ""
+            if head.is_json:
+                # Safety: another site's page has the certificate, but not the token.
+                if not client.identity or client.identity.user != self._console_user(client.remote):
+                    client.fail(tag, _CONSOLE_CERTIFICATE_NEEDED)
+                    return
+                caller = pki.ROOT_USER
             # Safety: `auth disable` gives every client the keyspace, but must not give it the CAs.
             if access is Access.ROOT and not self._auth_store.enabled and caller != pki.ROOT_USER:
                 client.fail(tag, errors.PERMISSION_DENIED)
@@ -139,7 +159,7 @@ class PkiService:
             cancel_with_call(self._tasks.start(respond(client, tag, caller, request)), client, tag)
 
         handler = each_request(request_type.FromString, handle)
-        return Rpc(f"/rusdpki.Pki/{name}", handler, access, audit)
+        return Rpc(f"/rusdpki.Pki/{name}", handler, access, audit, route)
 
     async def _issue(self, _caller: str, request: pb.IssueRequest) -> pb.IssueResponse:
         key = _parse_public_key(request.public_key)
@@ -158,11 +178,13 @@ class PkiService:
         if request.kind == pb.Record.USER:
             record.auth_revision = self._auth_store.revision
             self._revoke_predecessors(record)
+        # A client gets only the CA that signs, so it needs no second update after a rotation.
+        ca = pki.trusted(cas, "client")[-1].certificate
         response = pb.IssueResponse(
             record=record,
             certificate=pki.chain(cas, "client", leaf),
-            # A client gets only the CA that signs, so it needs no second update after a rotation.
-            ca=pki.trusted(cas, "client")[-1].certificate,
+            ca=ca,
+            ca_digest=pki.key_digest(pki.decode(ca)),
             endpoints=self._endpoints(),
         )
         if hosts:
@@ -218,13 +240,13 @@ class PkiService:
         if request.kind == pb.Record.INVITATION:
             return INVITATION_PREFIX + secrets.token_hex(8), self._url
         # Safety: a certificate with the name of an invitation could redeem it.
-        if not 0 < len(name.encode()) <= _MAX_NAME_BYTES or name.startswith(INVITATION_PREFIX):
+        if not 0 < len(name.encode()) <= pki.MAX_NAME_BYTES or name.startswith(INVITATION_PREFIX):
             raise PkiError(
-                f"a name must have 1 to {_MAX_NAME_BYTES} bytes, and not begin with "
+                f"a name must have 1 to {pki.MAX_NAME_BYTES} bytes, and not begin with "
                 f'"{INVITATION_PREFIX}"'
             )
         if request.kind == pb.Record.USER:
-            return name, request.holder[:_MAX_NAME_BYTES]
+            return name, request.holder[: len(pki.CONSOLE_HOLDER_PREFIX) + pki.MAX_NAME_BYTES]
         if request.kind == pb.Record.MEMBER and request.hosts:
             return pki.ROOT_USER, name
         raise PkiError("only a user, an invitation, or a member with hosts gets a certificate")

@@ -363,8 +363,8 @@ def test_files_for_kubeadm_and_for_a_browser_log_in(member: Machine, tmp_path: P
     cacert = member.pki / "client-ca.crt"
 
     output = member.rusd("cert", "issue", "carol", "--role=root", "--browser", f"--out={tmp_path}")
-    file_password, password = re.findall(r"password ([0-9a-f]{20,})", output)
-    bundle = pkcs12.load_pkcs12((tmp_path / "carol.p12").read_bytes(), file_password.encode())
+    (password,) = re.findall(r"password ([0-9a-f]{20,})", output)
+    bundle = pkcs12.load_pkcs12((tmp_path / "carol.p12").read_bytes(), password.encode())
     cert, key = Credential(bundle.cert.certificate, bundle.key).write(tmp_path, "carol")
     with Client([member.url], cacert=cacert, cert=cert, key=key) as client:
         assert client.auth.authenticate("carol", password)
