@@ -111,7 +111,7 @@ class LockoutChecks(MemberJob):
     def _check_rejoin(self) -> Iterator[Finding]:
         if obstacle := self._find_rejoin_obstacle():
             when = "" if self._keys.is_required else "once the upgrade is finalized, "
-            message = f"{when}it could not rejoin after the loss of its disk: {obstacle}"
+            message = f"{when}it would be unable to rejoin if it lost its disk: {obstacle}"
             yield Finding(DoctorCheck.REJOIN, Severity.WARNING, message, REJOIN_REMEDY)
 
     def _needs_password(self) -> bool:

@@ -73,12 +73,12 @@ def test_history_page_shows_deleted_and_compacted_keys(archived_member, open_pag
     expect(status).to_contain_text("0 keys")
     with page.expect_response("**/insight/keysat") as response:
         slider.press("Home")
-    assert response.value.request.post_data_json["at"] == {"time": start}
+    assert response.value.request.post_data_json["at"] == {"time": start + 1}
     assert response.value.ok, response.value.text()
     with page.expect_request("**/insight/keysat") as request:
         page.get_by_label("Date and time").fill("2020-01-02T03:04:05")
     at = json.loads(request.value.post_data or "")["at"]
-    assert at == {"time": page.evaluate("new Date(2020, 0, 2, 3, 4, 5) / 1000")}
+    assert at == {"time": page.evaluate("new Date(2020, 0, 2, 3, 4, 6) / 1000")}, "its end"
 
 
 def test_shown_command_restores_only_the_deleted_keys(archived_member, open_page, tmp_path):

@@ -96,7 +96,24 @@ def test_list_of_changes_says_that_it_drops_old_entries(member: Member, page: Pa
     for first in range(0, 300, 100):
         put(member, {f"c/{n:03}": "x" + "é" * 50 for n in range(first, first + 100)})
     expect(page.locator(".feed li").first).to_contain_text("c/299xéé")
+    page.get_by_role("button", name="Show more (10").click()
+    expect(page.locator(".feed li").nth(299)).to_contain_text("c/000xéé")
+
+    for first in range(0, 5000, 125):
+        put(member, {f"d/{n}": "" for n in range(first, first + 125)})
+    expect(page.get_by_role("button", name="Show more (4,601 left)")).to_be_visible()
+    page.evaluate("for (let more; (more = document.querySelector('.more button')); ) more.click()")
     expect(page.locator(".feed li").last).to_have_text("Earlier changes are no longer listed.")
+
+
+def test_history_of_a_key_continues_beyond_its_first_page(member: Member, page: Page) -> None:
+    for number in range(52):
+        put(member, {"busy": str(number)})
+    page.evaluate("location.hash = '#/keys/busy'")
+    page.get_by_role("tab", name="History").click()
+    expect(page.locator(".history > li")).to_have_count(50)
+    page.get_by_role("button", name="Show more").click()
+    expect(page.locator(".history > li").nth(51)).to_contain_text("created")
 
 
 @pytest.mark.soak

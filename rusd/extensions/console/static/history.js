@@ -75,7 +75,9 @@ export class HistoryPage {
 		this.isLatest = !kind;
 		this.pager = new Pager(KEYS_PER_PAGE);
 		this.keys?.stop();
-		const { prefix: decoded, at, pager } = this;
+		const { prefix: decoded, pager } = this;
+		// A revision's time is shown in whole seconds, so a time includes the changes of its second.
+		const at = kind === 'time' ? { time: this.at.time + 1 } : this.at;
 		const load = (...rest) => (kind ? loadKeysAt(decoded, at, pager.limit, ...rest) : loadLatestKeys(decoded, pager.limit, ...rest));
 		this.keys = new Resource(this.signal, POLL_INTERVAL_MS, (...rest) => load(...rest).catch(explainFailure));
 	}

@@ -47,10 +47,17 @@ const renderExpiryFields = (values) => [
 	values.expiry === 'lease' && renderField(values, { name: 'lease', label: 'Lease ID', required: true }),
 ];
 
+// The leases that this page has granted for a single key. Any other may be a client's session, even without keys.
+const ownLeases = new Set();
+
 // Returns the ID of the lease that the expiry fields ask for, and grants it if it is new.
 async function obtainLease({ expiry, ttl, lease }) {
 	if (expiry === 'none') return '0';
-	if (expiry === 'ttl') return (await call('lease/grant', { TTL: Number(ttl) })).ID;
+	if (expiry === 'ttl') {
+		const { ID } = await call('lease/grant', { TTL: Number(ttl) });
+		ownLeases.add(ID);
+		return ID;
+	}
 	const id = parseLeaseId(lease.trim());
 	if (id === null || id === '0') throw new InputError('A lease ID has up to 16 hexadecimal digits, and is not 0.');
 	return id;
@@ -71,6 +78,7 @@ async function putWithExpiry(fields, entry, values) {
 		if (values.expiry === 'ttl' && !isUncertain(error)) await revokeIfUnused(lease).catch(() => {});
 		throw error;
 	}
+	if (ownLeases.has(entry?.lease)) await revokeIfUnused(entry.lease).catch(() => {});
 }
 
 export function createKey(prefix) {

@@ -9,10 +9,10 @@ import { canEdit } from '../permissions.js';
 import { Resource, show } from '../resource.js';
 import { cluster, requireLeader } from '../status.js';
 import { formatsOf, loadYaml, renderValue, renderValueDiff } from '../values.js';
-import { button, copyToClipboard, empty, leaseLink, muted, paragraph, renderPairs, toggleButton } from '../widgets.js';
+import { button, copyToClipboard, empty, leaseLink, muted, Pager, paragraph, renderPairs, toggleButton } from '../widgets.js';
 import { changeLease, deleteKey, editValue, restoreRevision } from './actions.js';
 
-const MAX_REVISIONS = 50;
+const REVISIONS_PER_PAGE = 50;
 const HIGHLIGHT_MS = 1500;
 
 // Returns {entry, lease, lastChange, changedAt}. The value is fetched only if it is not the one in `previous`.
@@ -29,12 +29,17 @@ async function loadKey(key, previous) {
 
 const loadLease = (entry) => entry?.lease && !cluster().role.lacksLeases && fetchLease(entry.lease).catch(ifRefused(null));
 
-// Gives each revision a `view` of what it changed.
-async function loadRevisions(key, previous) {
+// Loads at least `limit` revisions, if there are as many, and gives each a `view` of what it changed.
+async function loadRevisions(key, limit, previous) {
 	requireLeader('Revisions');
 	const { entries, compactRevision } = await fetchHistory(key, { limit: 1, keys_only: true });
-	if (previous?.compactRevision === compactRevision && previous.entries[0]?.revision === entries[0]?.revision) return previous;
-	const history = await fetchHistory(key, { limit: MAX_REVISIONS });
+	const isSame = previous?.compactRevision === compactRevision && previous.entries[0]?.revision === entries[0]?.revision;
+	if (isSame && previous.limit === limit) return previous;
+	let history = { entries: [], more: true };
+	while (history.more && history.entries.length < limit) {
+		const page = await fetchHistory(key, { limit: REVISIONS_PER_PAGE, before: history.entries.at(-1)?.revision });
+		history = { ...page, limit, entries: [...history.entries, ...page.entries] };
+	}
 	await loadYaml(history.entries);
 	history.entries.forEach((entry, index) => {
 		const older = history.entries[index + 1];
@@ -61,7 +66,8 @@ export class KeyDetail {
 
 	selectTab(isHistory) {
 		this.revisions?.stop();
-		this.revisions = isHistory ? new Resource(this.signal, 2000, (previous) => loadRevisions(this.key, previous)) : null;
+		const pager = (this.pager = new Pager(REVISIONS_PER_PAGE));
+		this.revisions = isHistory ? new Resource(this.signal, 2000, (previous) => loadRevisions(this.key, pager.limit, previous)) : null;
 	}
 
 	edit() {
@@ -148,10 +154,11 @@ export class KeyDetail {
 		const isCompacted = compactRevision > 1;
 		return [
 			h('ol', { class: 'history' }, entries.map(renderRevision)),
+			more && this.pager.renderMore(0, () => this.revisions.refresh(), { isOpenEnded: true }),
 			empty(
-				more ? 'Older revisions are not shown. ' : !entries.length && 'No revisions were found. ',
+				!entries.length && 'No revisions were found. ',
 				isCompacted && `The history before revision ${formatCount(compactRevision)} is compacted. `,
-				(more || isCompacted) &&
+				isCompacted &&
 					cluster().archive && [
 						h('a', { href: `#/history/${encodePath(this.key)}` }, 'The History page'),
 						' reads it from the backup.',

@@ -5,9 +5,10 @@ import { decodeText } from '../bytes.js';
 import { h, redraw } from '../dom.js';
 import { formatBytes, formatCount } from '../format.js';
 import { decodeEvent } from '../kv.js';
-import { keyLink, muted } from '../widgets.js';
+import { keyLink, muted, Pager } from '../widgets.js';
 
-const MAX_LISTED_EVENTS = 200;
+const EVENTS_PER_PAGE = 200;
+const MAX_LISTED_EVENTS = 5000;
 const RATE_WINDOW_MS = 5000;
 const MAX_BYTES_PER_WINDOW = 20e6;
 
@@ -18,6 +19,7 @@ export class Feed {
 	startedAt = Date.now();
 	#window = { startedAt: 0, bytes: 0 };
 	#connection = null;
+	#pager = new Pager(EVENTS_PER_PAGE);
 
 	// Watches key `ranges` from `revision` on, and lists the events whose keys `isListed` accepts.
 	constructor({ ranges, revision, isListed }) {
@@ -90,7 +92,7 @@ export class Feed {
 			const [latest] = this.events;
 			const isRepeat = latest?.key === event.key && !event.deleted && !latest.deleted;
 			const { id = Symbol(), repeats = 0 } = isRepeat ? this.events.shift() : {};
-			this.events.unshift({ ...event, id, repeats: repeats + 1 });
+			this.events.unshift({ ...event, value: previewOf(event.value), id, repeats: repeats + 1 });
 		}
 		if (this.events.splice(MAX_LISTED_EVENTS).length) this.events.push({ note: 'Earlier changes are no longer listed.' });
 	}
@@ -102,15 +104,13 @@ export class Feed {
 	}
 
 	view() {
-		return h(
-			'ol',
-			{ class: 'feed' },
-			this.events.map((event) => (event.view ??= event.note ? h('li', { class: 'note' }, event.note) : renderEvent(event))),
-		);
+		const renderEntry = (event) => (event.view ??= event.note ? h('li', { class: 'note' }, event.note) : renderEvent(event));
+		return [h('ol', { class: 'feed' }, this.#pager.slice(this.events).map(renderEntry)), this.#pager.renderMore(this.events.length)];
 	}
 }
 
 const PREVIEW = /^[^]{0,80}[\x80-\xbf]{0,3}/; // 80 bytes, and the rest of their last character
+const previewOf = (value) => decodeText(value.match(PREVIEW)[0]) ?? formatBytes(value.length);
 
 const renderEvent = ({ id, key, value, deleted, version, revision, repeats }) =>
 	h(
@@ -119,5 +119,5 @@ const renderEvent = ({ id, key, value, deleted, version, revision, repeats }) =>
 		h('span', { class: 'revision' }, formatCount(revision)),
 		h('span', { class: 'event-type' }, deleted ? 'deleted' : version === 1 ? 'new' : repeats > 1 ? `put ×${repeats}` : 'put'),
 		keyLink(key),
-		muted(!deleted && (decodeText(value.match(PREVIEW)[0]) ?? formatBytes(value.length))),
+		muted(!deleted && value),
 	);

@@ -1,4 +1,4 @@
-// The Load page: charts of the last hour, this member's busiest prefixes and clients, and the storage by prefix.
+// The Load page: this member's busiest prefixes and clients, charts of the last hour, and the storage by prefix.
 
 import { call, PERMISSION_DENIED } from '../api.js';
 import { consoleLink } from '../cluster/elsewhere.js';
@@ -59,8 +59,8 @@ export class LoadPage {
 					{ class: 'member-filter', role: 'group', 'aria-label': 'Members' },
 					[{ id: null, name: 'All members' }, ...members].map(filter),
 				),
-			show(this.metrics, () => this.renderCharts(metrics, selected, axis)),
 			!isDenied(this.top) && this.renderTopSection(selected),
+			h('section', {}, show(this.metrics, () => this.renderCharts(metrics, selected, axis))),
 			!isDenied(this.usage) &&
 				h(
 					'section',
@@ -77,9 +77,11 @@ export class LoadPage {
 		const { members, local } = cluster();
 		const isLocal = !selected || selected === local;
 		const others = (selected ? [selected] : members).filter((each) => each !== local);
+		// The section never shrinks, or the charts below it would jump with each sample.
+		const ondraw = (element) => (element.style.minHeight = `${element.offsetHeight}px`);
 		return h(
 			'section',
-			{},
+			{ ondraw },
 			h('h2', {}, `Top prefixes and clients on ${(selected ?? local)?.name ?? 'this member'}, per second`),
 			isLocal && show(this.top, renderTop),
 			others.length > 0 &&
