@@ -84,6 +84,8 @@ def test_key_gets_a_ttl_or_a_lease_and_keeps_it_when_restored(member, open_page)
     page.get_by_label("Lease ID").fill(LEASE_TEXT)
     submit(page, "Set expiry")
     expect(page.locator(".metadata")).to_contain_text(f"{LEASE_TEXT} expires in 10 min")
+    expect(page.get_by_role("dialog")).to_have_count(0)
+    assert call(member, "lease/leases")["leases"] == [{"ID": LEASE}], "the first one is revoked"
 
     call(member, "kv/deleterange", key=b64("leased"))
     page.get_by_role("tab", name="History").click()
@@ -276,14 +278,11 @@ def test_forced_put_keeps_a_lease_that_was_attached_meanwhile(member, open_page)
     assert force("Restore", lambda: call(member, "kv/deleterange", key=b64("k"))) == ("first", None)
 
 
-def test_password_of_a_user_who_has_none_is_refused(member, open_page):
+def test_user_without_a_password_is_offered_no_change_of_it(member, open_page):
     call(member, "auth/user/add", name="app", options={"no_password": True})
     page = open_page(f"{member.client_url}/console#/access")
-    click(page, "Change password")
-    type_password(page, "secret")
-    submit(page, "Change")
-    expect(notice(page)).to_contain_text("created without a password")
-    expect(notice(page)).not_to_contain_text("may have been applied")
+    expect(page.get_by_text("no password; logs in only with a certificate")).to_be_visible()
+    expect(page.get_by_role("button", name="Change password")).to_have_count(0)
 
 
 def test_password_that_is_too_long_is_no_unknown_outcome(member, open_page):

@@ -40,11 +40,12 @@ def test_expired_login_returns_its_dialog_only_to_the_same_user(member, page):
     click(page, "Edit")
     page.get_by_role("dialog").get_by_label("Value").fill("hunter2 and more")
     change_root_password(page, member, "r", "second")
-    expect(page.get_by_text("Your session has expired.")).to_be_visible()
+    expect(page.get_by_text("Your session has ended.")).to_be_visible()
     page.keyboard.press("Escape")
     assert "hunter2" not in page.content()
     log_in(page, "root", "second")
     expect(page.get_by_role("dialog").get_by_label("Value")).to_have_value("hunter2 and more")
+    expect(page).to_have_url(re.compile("#/keys/vault/pin$"))
 
     change_root_password(page, member, "second", "third")
     log_in(page, "ann", "a")
@@ -94,11 +95,22 @@ def test_logout_leaves_no_key_name_in_the_page_or_in_its_history(page):
     click(page, "Log out")
     expect(page).to_have_url(re.compile("#/keys$"))
     log_in(page, "ann", "a")
-    page.go_back()
-    expect(page).to_have_url(re.compile("#/leases$"))
+    assert "vault" not in page.evaluate("navigation.entries().map(each => each.url).join()")
     page.go_back()
     expect(page.locator(".tree .label")).to_have_text(["public/", "note"])
     assert "vault" not in page.content() + page.url
+
+
+def test_logout_clears_a_url_from_before_authentication_was_enabled(member, open_page):
+    page = open_page(f"{member.client_url}/console#/keys/vault/pin")
+    page.evaluate("window.navigation = undefined")  # as in an older browser
+    expect(page.get_by_role("heading", level=1)).to_have_text("vault/pin")
+    page.get_by_role("link", name="Leases").click()
+    enable_auth(member)
+    log_in(page, "root", "r")
+    click(page, "Log out")
+    page.go_back()
+    expect(page).to_have_url(re.compile("#/keys$"))
 
 
 def test_own_password_is_typed_twice_and_the_login_continues(member, page):

@@ -12,9 +12,15 @@ def test_added_member_starts_with_the_shown_command_and_is_removed(open_page, tm
     with rusd.testing.server("--strict-reconfig-check=false") as first:
         page = open_page(f"{first.client_url}/console")
         click(page, "Add member")
+        page.get_by_label("Peer URL").fill(f"{peer_url}/path")
+        submit(page, "Add as learner")
+        expect(page.get_by_text("A peer URL has a scheme, a host and a port")).to_be_visible()
         page.get_by_label("Peer URL").fill(peer_url)
         submit(page, "Add as learner")
         page.get_by_label("Client URL").fill(client_url)
+        for name, text in (("", "needs a name"), ("default", "Another member has this name")):
+            page.get_by_label("Name", exact=True).fill(name)
+            expect(page.get_by_role("dialog")).to_contain_text(text)
         page.get_by_label("Name", exact=True).fill("new one")
         command = page.locator(".command pre").inner_text()
         submit(page, "Close")

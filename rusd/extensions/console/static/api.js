@@ -1,7 +1,7 @@
 // The client for this member's JSON gateway.
 
 import { clock } from './format.js';
-import { login, requireLogin, setToken } from './session.js';
+import { forgetLogin, keepsPassword, login, requireLogin, setToken } from './session.js';
 
 // A failed request. `code` is a gRPC status code, or UNREACHABLE if there was no response.
 export class ApiError extends Error {
@@ -65,8 +65,16 @@ async function send(url, body, signal, extraHeaders) {
 }
 
 export async function fetchToken(name, password) {
-	const response = await send('v3/auth/authenticate', JSON.stringify({ name, password }), AbortSignal.timeout(20000));
+	const header = { 'Grpc-Metadata-Console': 'true' }; // asks for a token that a logout ends
+	const response = await send('v3/auth/authenticate', JSON.stringify({ name, password }), AbortSignal.timeout(20000), header);
 	return (await response.json().catch(throwUnreachable)).token;
+}
+
+// Ends this tab's login at once, and then the user's logins in all members' consoles. Throws ApiError.
+export async function logOut() {
+	const header = { Authorization: login.token };
+	forgetLogin();
+	await send('v3/auth/logout', '{}', AbortSignal.timeout(20000), header);
 }
 
 // Replaces an expired token, or else ends the login. Concurrent callers share one attempt.
@@ -85,7 +93,11 @@ export async function setPassword(name, password) {
 	const { id } = login;
 	await renewal;
 	const change = send('v3/auth/user/changepw', JSON.stringify({ name, password }), AbortSignal.timeout(20000));
-	const renew = () => login.id === id && renewToken(Object.assign(login, { password }));
+	const renew = () => {
+		if (login.id !== id) return;
+		if (keepsPassword(login.token)) login.password = password;
+		return renewToken({ id, name, password });
+	};
 	renewal = change.then(renew, () => {}).finally(() => (renewal = null));
 	await renewal.catch(() => {}); // the next request tries again
 	return change;

@@ -4,6 +4,7 @@
 // `navigate(path)`, which gets the rest of the URL fragment, and `onKeyDown(event)`.
 
 import { AccessPage } from './access/page.js';
+import { call } from './api.js';
 import { renderBanner, renderBar, showShortcuts, toggleTheme } from './bar.js';
 import { ClusterPage } from './cluster/page.js';
 import { pollQuotas } from './cluster/quotas.js';
@@ -16,8 +17,9 @@ import { LoadPage } from './load/page.js';
 import { LoginPage } from './login.js';
 import { pollPermissions } from './permissions.js';
 import { renderState } from './resource.js';
-import { login, onLoginChange } from './session.js';
+import { followLogout, login, onLoginChange } from './session.js';
 import { cluster, pollStatus, status } from './status.js';
+import { clearUrlOfEndedLogin, forgetEntries, resumeUrl } from './tab-history.js';
 
 const PAGES = {
 	Cluster: ClusterPage,
@@ -37,7 +39,9 @@ let pageCount = 0;
 
 // Discards everything that was loaded for the previous user. An open dialog may hold typed text, so it is only hidden
 // while the user whose login expired may still return.
-function restart({ mayResume }) {
+function restart({ mayResume, hasEnded }) {
+	if (hasEnded) forgetEntries({ mayResume });
+	else if (!login.isNeeded) resumeUrl({ mayResume });
 	loginScope?.abort();
 	loginScope = new AbortController();
 	active?.scope.abort();
@@ -47,14 +51,6 @@ function restart({ mayResume }) {
 	const signal = login.isNeeded ? AbortSignal.abort() : loginScope.signal;
 	for (const poll of [pollStatus, pollPermissions, pollQuotas]) poll(signal);
 	draw();
-}
-
-// The URL may name a key. So each entry of the tab's history is marked with its login, and loses all but the name of its
-// page when it is shown after that login has ended.
-function clearUrlOfEndedLogin() {
-	const current = login.id || login.expiredId;
-	const owner = history.state?.loginId ?? '';
-	if (owner !== current) history.replaceState({ loginId: current }, '', owner ? location.hash.match(/^#\/\w+/)?.[0] : undefined);
 }
 
 // Makes the page that the URL names the active one. What a page loads depends on the status, so it waits for that.
@@ -129,5 +125,10 @@ document.addEventListener('keydown', withRedraw(onKeyDown));
 addEventListener('hashchange', draw);
 addEventListener('resize', redraw);
 setInterval(() => document.hidden || redraw(), 1000); // ages and TTLs advance
+// A hidden tab loads nothing, so its token would expire. The page reports any failure once it is visible.
+setInterval(() => document.hidden && login.token && call('auth/status').catch(() => {}), 60000);
+// A page in the back-forward cache must not show its data again before the member has accepted its token.
+addEventListener('pagehide', ({ persisted }) => persisted && login.token && restart({ mayResume: true }));
 onLoginChange(restart);
-restart({ mayResume: false });
+followLogout();
+if (!login.isNeeded) restart({ mayResume: false });

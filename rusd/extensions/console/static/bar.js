@@ -1,11 +1,12 @@
 // What surrounds every page: the status in the navigation bar, the banners, and the theme.
 
+import { ApiError, logOut } from './api.js';
 import { formatName } from './bytes.js';
 import { leaderProblem, listProblems } from './cluster/problems.js';
-import { inform } from './dialog.js';
+import { inform, showToast } from './dialog.js';
 import { h } from './dom.js';
 import { permissions } from './permissions.js';
-import { login, logOut, readStorage, writeStorage } from './session.js';
+import { login, readStorage, writeStorage } from './session.js';
 import { roleNotice } from './standby.js';
 import { awaitsPromotion, cluster, hasNoLeader, status } from './status.js';
 import { button } from './widgets.js';
@@ -52,6 +53,12 @@ function summarize() {
 	return [problems[0].level, problems.length > 1 ? `${problems.length} problems` : problems[0].text.slice(0, -1)];
 }
 
+function reportUnfinishedLogout(error) {
+	if (!(error instanceof ApiError)) throw error;
+	const text = 'You are logged out here, but the cluster has not confirmed it, so close your other consoles.';
+	showToast(`${text} ${error.sentence}`, { isFailure: true });
+}
+
 export function renderBar() {
 	const [level, summary] = summarize();
 	const icon = (text, label, onclick, className = '') =>
@@ -61,7 +68,7 @@ export function renderBar() {
 		login.name &&
 			permissions.value?.isEnabled !== false && [
 				h('span', { class: 'user' }, formatName(login.name)),
-				button('Log out', logOut, 'quiet'),
+				button('Log out', () => logOut().catch(reportUnfinishedLogout), 'quiet'),
 			],
 		icon('◐', 'Toggle dark mode', toggleTheme),
 		icon('?', 'Keyboard shortcuts', showShortcuts, 'wide'),

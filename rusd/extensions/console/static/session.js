@@ -1,4 +1,5 @@
-// The login of this tab. The token is in session storage, and the password stays in memory to renew an expired token.
+// The login of this tab. The token is in session storage. The password stays in memory only to renew a JWT, which expires
+// even while it is in use. With a simple token it would let this tab undo a logout in another member's console.
 //
 // A browser copies session storage into a duplicated or reopened tab. So each login has a random ID, and a logout adds
 // that ID to a list in local storage, which all tabs share.
@@ -40,27 +41,28 @@ export function setToken(token) {
 
 function change({ token, ...fields }) {
 	const isResumed = Boolean(fields.name) && fields.name === login.expiredName;
+	const hasEnded = Boolean(login.id && fields.isNeeded);
 	Object.assign(login, { isNeeded: false, expiredName: '', expiredId: '', ...fields }, isResumed && { id: login.expiredId });
 	setToken(token);
-	onChange({ mayResume: isResumed || Boolean(login.expiredName) });
+	onChange({ mayResume: isResumed || Boolean(login.expiredName), hasEnded });
 }
 
+export const keepsPassword = (token) => token.split('.').length === 3;
 export const beginLogin = (name, password, token) =>
-	change({ id: crypto.getRandomValues(new Uint32Array(2)).join(), name, password, token });
+	change({ id: crypto.getRandomValues(new Uint32Array(2)).join(), name, password: keepsPassword(token) ? password : null, token });
 export const continueWithoutLogin = () => change(NO_LOGIN);
 export const requireLogin = () =>
 	login.isNeeded || change({ ...NO_LOGIN, isNeeded: true, expiredName: login.name, expiredId: login.id });
 
 const endedLogins = () => readStorage('localStorage', 'endedLogins') ?? [];
 
-export function logOut() {
+export function forgetLogin() {
 	writeStorage('localStorage', 'endedLogins', [login.id, ...endedLogins()].slice(0, MAX_ENDED_LOGINS));
 	change({ ...NO_LOGIN, isNeeded: true });
 }
 
-function followLogout() {
+export function followLogout() {
 	if (login.id && endedLogins().includes(login.id)) change({ ...NO_LOGIN, isNeeded: true });
 }
-followLogout();
 // A tab that was frozen, or was in the back-forward cache, has missed the storage event.
 for (const type of ['storage', 'pageshow', 'visibilitychange']) addEventListener(type, followLogout);

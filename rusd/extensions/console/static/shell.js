@@ -4,6 +4,7 @@
 import { decodeUtf8, toBytes } from './bytes.js';
 import { h } from './dom.js';
 import { login } from './session.js';
+import { cluster } from './status.js';
 import { button, copyToClipboard, muted } from './widgets.js';
 
 function quoteWord(bytes) {
@@ -35,8 +36,11 @@ export const renderCommand = (text) =>
 		button('Copy', () => copyToClipboard(text), 'quiet'),
 	);
 
-// Draws a `rusd ctl` command that reaches this member as this user, unless `flags` has other endpoints.
+// Draws a `rusd ctl` command that reaches this member as this user, unless `flags` has other endpoints. The machines of a
+// cluster from `rusd init` have a context for that.
 export function renderCtlCommand(subcommand, flags, ...words) {
+	if (cluster().isFromInit)
+		return [renderCommand(formatCommand(`rusd ctl ${subcommand}`, flags, ...words)), h('p', {}, muted('Run it on a member’s machine.'))];
 	const allFlags = { endpoints: location.origin, user: toBytes(login.name) || false, ...flags };
 	return [
 		renderCommand(formatCommand(`rusd ctl ${subcommand}`, allFlags, ...words)),

@@ -80,3 +80,9 @@ export async function copyToClipboard(text, report = 'Copied.') {
 		showToast('Cannot copy: the browser allows clipboard access only over HTTPS or on localhost.', { isFailure: true });
 	}
 }
+
+export function download(name, blob) {
+	const href = URL.createObjectURL(blob);
+	Object.assign(document.createElement('a'), { href, download: name }).click();
+	setTimeout(() => URL.revokeObjectURL(href), 60000);
+}

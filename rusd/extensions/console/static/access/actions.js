@@ -1,16 +1,19 @@
 // The actions on users, roles and authentication. Each gets the `shown` result of `fetchAccess`.
 
 import { call, setPassword } from '../api.js';
-import { formatName, parseKey, prefixRange } from '../bytes.js';
+import { formatName, parseKey, prefixRange, toBytes } from '../bytes.js';
 import { confirm, InputError } from '../confirm.js';
 import { renderField } from '../dialog.js';
+import { login } from '../session.js';
+import { formatCommand, renderCommand } from '../shell.js';
+import { cluster } from '../status.js';
 import { paragraph, warning } from '../widgets.js';
 import { describeGrant, describeRange, describeRole, fetchAccess, GRANT_TYPES, holdersOf, listNames } from './model.js';
 
-const NAME_FIELD = { name: 'name', label: 'Name', required: true };
+export const NAME_FIELD = { name: 'name', label: 'Name', required: true };
 const PASSWORD_FIELD = { name: 'password', label: 'Password', type: 'password', required: true, autocomplete: 'new-password' };
 
-const userFacts = ({ users }, name) => [
+export const userFacts = ({ users }, name) => [
 	users.has(name) ? `roles of ${formatName(name)}: ${listNames(users.get(name))}` : 'no such user',
 ];
 const roleFacts = (access, role) =>
@@ -28,7 +31,7 @@ const aboutRole = (shown, role) => ({
 	refusal: ({ roles }) => !roles.has(role) && 'The role no longer exists.',
 });
 
-function checkName(name) {
+export function checkName(name) {
 	if (name !== name.trim()) throw new InputError('The name must not begin or end with a space.');
 	return name;
 }
@@ -48,7 +51,14 @@ export const addUser = () =>
 	confirm({
 		title: 'Add a user',
 		label: 'Add',
-		view: (_, values) => [renderField(values, NAME_FIELD), renderPasswordFields(values)],
+		view: (_, values) => [
+			renderField(values, NAME_FIELD),
+			renderPasswordFields(values),
+			cluster().isFromInit && [
+				paragraph('A password alone cannot connect to this cluster. Give an application a certificate with Issue certificate, and a browser with:'),
+				renderCommand(formatCommand('rusd cert issue', { browser: true }, toBytes(values.name) || 'NAME')),
+			],
+		],
 		apply: (_, values) =>
 			call('auth/user/add', { name: checkName(values.name), password: checkPassword(values) }).then(() => 'User added.'),
 	});
@@ -68,7 +78,12 @@ export const deleteUser = (shown, name) =>
 		title: `Delete the user ${formatName(name)}?`,
 		label: 'Delete',
 		isDangerous: true,
-		view: ({ users }) => paragraph(`Its tokens become invalid immediately. Its roles: ${listNames(users.get(name))}.`),
+		view: ({ users }) => [
+			paragraph(`Its tokens become invalid immediately. Its roles: ${listNames(users.get(name))}.`),
+			cluster().isFromInit &&
+				paragraph('Its certificates are revoked, and their connections closed. A new user of the same name needs new ones.'),
+			name === login.name && warning('This is your own user. You will lose your access to this console.'),
+		],
 		apply: () => call('auth/user/delete', { name }).then(() => 'User deleted.'),
 	});
 

@@ -10,8 +10,8 @@ export const GRANT_TYPES = { READ: 'read', WRITE: 'write', READWRITE: 'read and 
 
 const fetchEach = async (names, fetchOne) => new Map(await Promise.all(names.map(async (name) => [name, await fetchOne(name)])));
 
-// Returns {isEnabled, isAdmin, users, roles}. `users` maps names to role names, and `roles` maps names to grants. Users
-// other than root see only themselves.
+// Returns {isEnabled, isAdmin, users, roles, passwordless}. `users` maps names to role names, and `roles` maps names to
+// grants. Users other than root see only themselves.
 export async function fetchAccess(previous) {
 	requireLeader('Users and roles');
 	const { isEnabled, version } = await fetchAuthStatus();
@@ -19,7 +19,8 @@ export async function fetchAccess(previous) {
 	const list = await call('auth/user/list').catch(ifRefused(null));
 	const users = await fetchEach(list ? (list.users ?? []) : [login.name], fetchRolesOf);
 	const roleNames = list ? ((await call('auth/role/list')).roles ?? []) : users.get(login.name);
-	return { version, isEnabled, isAdmin: Boolean(list), users, roles: await fetchEach(roleNames, fetchGrantsOf) };
+	const { users: passwordless = [] } = list ? await call('auth/user/passwordless').catch(ifRefused({})) : {};
+	return { version, isEnabled, isAdmin: Boolean(list), passwordless, users, roles: await fetchEach(roleNames, fetchGrantsOf) };
 }
 
 export function describeRange({ key, end }) {

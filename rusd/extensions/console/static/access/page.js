@@ -6,6 +6,7 @@ import { Resource, show } from '../resource.js';
 import { cluster } from '../status.js';
 import { button, empty, headline, muted, paragraph } from '../widgets.js';
 import * as actions from './actions.js';
+import { giveAccess } from './applications.js';
 import { describeGrant, describeRole, fetchAccess } from './model.js';
 
 const canChange = ({ isAdmin }) => isAdmin && !cluster().role.isStandby && !cluster().role.isFenced;
@@ -26,7 +27,13 @@ export class AccessPage {
 				renderLead(access),
 				renderList(
 					'Users',
-					canChange(access) && button('Add user', actions.addUser),
+					canChange(access) &&
+						h(
+							'span',
+							{},
+							cluster().isFromInit && [button('Issue certificate', () => giveAccess(access)), ' '],
+							button('Add user', actions.addUser),
+						),
 					[...access.users.keys()].map((name) => renderUser(access, name)),
 				),
 				renderList(
@@ -83,10 +90,12 @@ function renderUser(access, name) {
 		[
 			paragraph(roles.length ? roles.map(renderTag) : muted('no roles, no permissions')),
 			permissions.map((text) => paragraph(text)),
+			access.passwordless.includes(name) && paragraph(muted('no password; logs in only with a certificate')),
 		],
 		canChange(access) && [
 			button('Grant role', () => actions.grantRole(access, name), 'quiet'),
-			button('Change password', () => actions.changePassword(access, name), 'quiet'),
+			cluster().isFromInit && button('New certificate', () => giveAccess(access, name), 'quiet'),
+			!access.passwordless.includes(name) && button('Change password', () => actions.changePassword(access, name), 'quiet'),
 			!isRequired(access, name) && button('Delete', () => actions.deleteUser(access, name), 'quiet destructive'),
 		],
 	);

@@ -1,12 +1,15 @@
-// Leads to another member's console. A login is never passed on, so that a logout needs to reach only one member's tabs.
+// Leads to another member's console. A login is never passed on, because a URL is no place for a token.
 
 import { toBytes } from '../bytes.js';
 import { inform } from '../dialog.js';
 import { h } from '../dom.js';
+import { login } from '../session.js';
 import { renderCtlCommand } from '../shell.js';
+import { awaitsPromotion } from '../status.js';
 import { paragraph } from '../widgets.js';
 
-const webUrl = ({ clientUrls }) => clientUrls.find((url) => /^https?:/.test(url));
+// A learner accepts no login.
+const webUrl = (member) => !(login.name && awaitsPromotion(member)) && member.clientUrls.find((url) => /^https?:/.test(url));
 
 export const consoleLink = (member, text, className = '', hash = '') =>
 	webUrl(member) && h('a', { key: member.id, class: `button ${className}`, href: `${webUrl(member)}/console${hash}` }, text);

@@ -8,7 +8,7 @@ import { formatBytes, formatCount, now } from '../format.js';
 import { fetchHistory } from '../kv.js';
 import { isFence } from '../standby.js';
 import { cluster, fetchCluster, findMember, memberName } from '../status.js';
-import { paragraph, warning } from '../widgets.js';
+import { download, paragraph, warning } from '../widgets.js';
 import { referTo } from './elsewhere.js';
 
 const RETENTIONS = [
@@ -136,10 +136,7 @@ export function saveSnapshot({ name, status }) {
 				wasRejected = true;
 				throw new Conflict();
 			});
-			const href = URL.createObjectURL(file);
-			const download = `rusd-${new Date().toISOString().slice(0, 16).replace(':', '')}.db`;
-			Object.assign(document.createElement('a'), { href, download }).click();
-			setTimeout(() => URL.revokeObjectURL(href), 60000);
+			download(`rusd-${new Date().toISOString().slice(0, 16).replace(':', '')}.db`, file);
 			return 'Snapshot downloaded.';
 		},
 	});

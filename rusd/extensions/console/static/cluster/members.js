@@ -6,7 +6,7 @@ import { canAdminister } from '../permissions.js';
 import { applyLag, awaitsPromotion, cluster, hasNoLeader, status as clusterStatus } from '../status.js';
 import { button, renderGauge, renderTable } from '../widgets.js';
 import { consoleLink } from './elsewhere.js';
-import { promoteMember, removeMember, transferLeadership } from './member-actions.js';
+import { awaitsPair, promoteMember, removeMember, transferLeadership } from './member-actions.js';
 
 const TITLES = ['Member', 'Role', 'Applied index', 'DB quota', 'Memory', 'Event loop', 'Version', ' Actions'];
 
@@ -51,6 +51,7 @@ function renderMember(member, maxLag) {
 			{},
 			h('span', { class: role === 'leader' ? 'role leader' : 'role' }, role),
 			h('small', {}, status ? `up ${formatDuration(process.uptime)}` : downtimeText(member)),
+			status && awaitsPair(member) && h('small', {}, 'votes once another machine joins'),
 		),
 		status ? renderApplied(member, maxLag) : h('td', {}),
 		// In bytes, equal data would look like divergence: each member flushes and compacts at its own times.

@@ -11,7 +11,7 @@ import { button, headline, paragraph, renderPairs } from '../widgets.js';
 import { consoleLink } from './elsewhere.js';
 import { renderEvents } from './events.js';
 import { compact, defragment, disarmAlarms, saveSnapshot } from './maintenance.js';
-import { addMember, showStartCommand } from './member-actions.js';
+import { addMember, inviteMachine, showStartCommand } from './member-actions.js';
 import { renderMembers } from './members.js';
 import { formatRecoveryPoint, listProblems } from './problems.js';
 import { prefixText, renderQuotas } from './quotas.js';
@@ -127,6 +127,9 @@ function renderMaintenance(local) {
 			!hasNoLeader() &&
 			item('Compact history', compact, 'Discards old revisions. Current values are not affected.'),
 		item('Defragment', () => defragment(local), `Rewrites the database of ${local.name} to release unused disk space.`),
-		!hasNoLeader() && item('Add member', addMember, 'Adds a learner, which you promote once it has caught up.'),
+		!hasNoLeader() &&
+			(cluster().isFromInit
+				? item('Add machine', inviteMachine, 'Creates the command with which one further machine joins.')
+				: item('Add member', addMember, 'Adds a learner, which you promote once it has caught up.')),
 	);
 }
