@@ -5,6 +5,7 @@ import re
 import ssl
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from http.client import HTTPSConnection
 from pathlib import Path
 from threading import Event
@@ -12,8 +13,10 @@ from urllib.parse import urlsplit
 
 import grpc
 import pytest
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, pkcs12
 
 from rusd.pb.rpc_pb2 import PutRequest, RangeRequest
+from rusd.pki.authority import Credential, generate_key
 from tests.support.cluster.setup import TIMEOUT_S, Machine, machines
 from tests.support.members import wait_for
 from tests.support.requirements import require_program
@@ -141,6 +144,49 @@ def test_browser_file_has_the_algorithms_that_macos_reads(member: Machine, tmp_p
     info = member.run("sh", "-c", script, tmp_path / "carol.p12", password)
     assert "MAC: sha1" in info
     assert info.count("pbeWithSHA1And3-KeyTripleDES-CBC") == 2
+
+
+def test_gateway_issues_only_for_a_console_certificate_with_its_own_users_token(
+    member: Machine, tmp_path: Path
+) -> None:
+    public = generate_key().public_key()
+    pem = public.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
+
+    def post(files, path, token="", **request):
+        context = ssl.create_default_context(cafile=member.pki / "client-ca.crt")
+        context.load_cert_chain(*files)
+        url = urlsplit(member.url)
+        with closing(HTTPSConnection(url.hostname, url.port, context=context)) as connection:
+            headers = {"Authorization": token} if token else {}
+            connection.request("POST", f"/v3/{path}", json.dumps(request), headers)
+            return json.load(connection.getresponse())
+
+    def log_in(user, *command):
+        output = member.rusd("cert", *command, user, f"--out={tmp_path}")
+        (password,) = re.findall(r"password ([0-9a-f]{20,})", output)
+        bundle = pkcs12.load_pkcs12((tmp_path / f"{user}.p12").read_bytes(), password.encode())
+        files = Credential(bundle.cert.certificate, bundle.key).write(tmp_path, user)
+        return files, post(files, "auth/authenticate", name=user, password=password)["token"]
+
+    def invite(files, token):
+        return post(files, "pki/issue", token, kind="INVITATION", lifetime_s=60, public_key=pem)
+
+    console, own_token = log_in("dana", "console")
+    ordinary, other_token = log_in("erin", "issue", "--role=root", "--browser")
+    of_proxy = member.pki / "root.crt", member.pki / "root.key"
+    assert "certificate" in invite(console, own_token)
+    assert invite(console, "")["message"] == "etcdserver: user name is empty"
+    for files, token in (
+        (console, other_token),
+        (ordinary, other_token),
+        (ordinary, own_token),
+        (of_proxy, own_token),
+    ):
+        assert "rusd cert console" in invite(files, token)["message"]
+    assert post(console, "pki/join", own_token)["message"] == "Not Found"
+
+    member.rusd("ctl", "user", "delete", "dana")
+    assert re.search(r"console of dana .* revoked", member.rusd("cert", "list"))
 
 
 def test_prefix_is_granted_exactly_as_given(member: Machine, tmp_path: Path) -> None:
