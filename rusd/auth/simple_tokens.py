@@ -19,7 +19,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from hashlib import sha256
 from struct import Struct
-from typing import Final, NamedTuple, Protocol, TypeAlias
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 from rusd.auth.errors import AuthFailedError, InvalidAuthTokenError
 from rusd.auth.store import AuthIdentity, AuthStore
@@ -80,6 +80,22 @@ class TokenRecord(NamedTuple):
         """Parses a record that `encode` serialized."""
         secret_hash, password_hash_digest = _RECORD_HEADER.unpack_from(message)
         return cls(message[_RECORD_HEADER.size :].decode(), secret_hash, password_hash_digest)
+
+
+class SavedTokens(NamedTuple):
+    """The content of `SimpleTokens`, in types that JSON has."""
+
+    tokens: list[tuple[str, int, str, float]]
+    """Each token's digest in hex, log index, user and remaining seconds, in order of expiry."""
+    logouts: dict[str, int]
+
+    @classmethod
+    def parse(cls, tokens: Any, logouts: Any) -> "SavedTokens":
+        """Checks the fields that were read from JSON. Raises ValueError or TypeError."""
+        return cls(
+            [(bytes.fromhex(a).hex(), int(b), str(c), float(d)) for a, b, c, d in tokens],
+            {str(user): int(index) for user, index in dict(logouts).items()},
+        )
 
 
 class TokenProvider(Protocol):
@@ -200,6 +216,27 @@ class SimpleTokens:
         if len(self._tokens) > self._max_tokens:
             most_keys = max(self._keys_by_user.values(), key=len)
             self._remove(next(iter(most_keys)))
+
+    def save(self) -> SavedTokens:
+        """Returns the unexpired tokens, without their secrets."""
+        now = self._clock()
+        tokens = [
+            (digest.hex(), index, user, expires_at - now)
+            for (digest, index), (user, expires_at) in self._tokens.items()
+            if expires_at > now
+        ]
+        return SavedTokens(tokens, dict(self._logouts))
+
+    def load(self, saved: SavedTokens, elapsed_s: float) -> None:
+        """Fills an empty provider with what `save` has returned `elapsed_s` ago."""
+        now = self._clock()
+        for digest, index, user, remaining_s in saved.tokens[-self._max_tokens :]:
+            if remaining_s > elapsed_s:
+                key = (bytes.fromhex(digest), index)
+                self._tokens[key] = (user, now + min(remaining_s - elapsed_s, self._ttl))
+                self._keys_by_user.setdefault(user, OrderedDict())[key] = None
+        for user, index in saved.logouts.items():
+            self.log_out(user, index)
 
     def _remove(self, key: _TokenKey) -> None:
         user, _ = self._tokens.pop(key)

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Mapping
 from dataclasses import replace
+from pathlib import Path
 from socket import socket
 from typing import TYPE_CHECKING, Final
 
@@ -18,6 +19,7 @@ from rusd.runtime.metric_family import MetricFamily
 from rusd.runtime.sd_notify import notify_wait
 from rusd.server.http_handlers import client_http_handler, monitoring_handler
 from rusd.server.jobs import ListenerParts
+from rusd.server.kept_tokens import load_tokens, save_tokens
 from rusd.server.member import Member
 from rusd.server.metrics.disk import disk_families, free_space_family
 from rusd.server.metrics.grpc import GrpcMetrics, health_check_families
@@ -62,7 +64,7 @@ class Listeners:
         self._log = log
         replica = member.consensus.replica
         self._tokens = tokens.create(member.storage.auth_store, lambda: replica.applied_index)
-        self._record_missed_logins()
+        self._resume_tokens()
         self._tracing = tracing
         self._fd_budget = FdBudget(log)
         self._services = services = Services(
@@ -121,15 +123,21 @@ class Listeners:
             (), monitoring_handler(config, monitoring_routes), limits, server.log
         )
 
-    def _record_missed_logins(self) -> None:
-        """Accepts the auth tokens that were issued while this member was down, as etcd does.
+    def _resume_tokens(self) -> None:
+        """Accepts the auth tokens of the previous run, and those that were issued while this member
+        was down.
 
-        It does so only if the downtime was shorter than the token TTL, so that none of them can
-        have expired.
+        It accepts the latter only if the downtime was shorter than the token TTL, so that none
+        of them can have expired.
         """
         member = self._member
         last_index = member.consensus.raw_node.last_index
-        down_since = member.jobs.revision_times.current_until
+        down_since: float = member.jobs.revision_times.current_until
+        if isinstance(self._tokens, SimpleTokens):
+            stopped_at = load_tokens(self._tokens, member, Path(self._config.data_dir), self._log)
+            if stopped_at is not None:
+                last_index = member.consensus.replica.applied_index
+                down_since = stopped_at
         ttl_s = self._config.auth_token_ttl or DEFAULT_TOKEN_TTL_S
         now = member.environment.time
         member.storage.auth_applier.activate_tokens(
@@ -221,9 +229,9 @@ class Listeners:
         2. Send GOAWAY, end all streams, and stop the background jobs.
         3. Let in-flight calls finish, then wait until pending proposals are applied and archived.
         4. Disconnect from the peers, which step 3 still needs.
-        5. Close the WAL and the database, once nothing uses them.
+        5. Save the auth tokens, and close the WAL and the database, once nothing uses them.
 
-        If the member has `failed`, it skips step 1 and does not wait in step 3.
+        If the member has `failed`, it skips step 1, does not wait in step 3, and saves no tokens.
         """
         member = self._member
         if not failed:
@@ -243,6 +251,8 @@ class Listeners:
         if self._tracing is not None:
             await asyncio.to_thread(self._tracing.stop)
         self._services.close()
+        if not failed and isinstance(self._tokens, SimpleTokens):
+            save_tokens(self._tokens, member, Path(self._config.data_dir), self._log)
         await member.close(failed)
 
 

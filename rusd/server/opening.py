@@ -146,6 +146,9 @@ def apply_plan(
     # The key is durable before the member proves it as its own.
     if read_private_key(data_dir) != plan.keys.private_key:
         MemberFile.KEY.write(data_dir, f"{plan.keys.private_key.hex()}\n")
+    # Safety: a forced new cluster may discard the entry that has revoked a token.
+    if local.force is Force.REQUESTED:
+        MemberFile.TOKENS.remove(data_dir)
     opened_storage = _recover(config, plan, opened, log)
     if plan.identity is None:
         # Safety: the marks stay until the recovery has succeeded, because it may still fail.

@@ -94,6 +94,8 @@ class MemberFile(Enum):
     """The URL of the archive that an operator has given to quarantined data."""
     REVISION_TIMES = "revision-times", ""
     """When the revisions were written (`rusd.maintenance.revision_times`)."""
+    TOKENS = "tokens", ""
+    """The digests of the auth tokens, between a stop and a start (`rusd.server.kept_tokens`)."""
     LAST_BACKUP = "last-backup", ""
     """When a client has last saved a snapshot."""
 

@@ -2,12 +2,16 @@
 them.
 """
 
+import json
 import shutil
 import subprocess
 import time
-from contextlib import ExitStack
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
 from functools import partial
+from http.client import HTTPConnection
 from pathlib import Path
+from threading import Event
 
 import pytest
 
@@ -83,6 +87,124 @@ def test_restarted_member_accepts_a_missed_login_unless_it_may_have_expired(
             read = partial(CompatClient(channel).call, "Range", rpc.RangeRequest(key=b"k"))
             assert read(missed).code == code
             assert read(replayed).code == "UNAUTHENTICATED"
+
+
+def _post(member: Member, path: str, token: str = "", **request: object) -> dict:
+    """Calls the gateway as the console does."""
+    headers = {"Grpc-Metadata-Console": "true", **({"Authorization": token} if token else {})}
+    with closing(HTTPConnection(member.host, member.port, timeout=60)) as connection:
+        connection.request("POST", f"/v3/{path}", json.dumps(request), headers)
+        return json.load(connection.getresponse())
+
+
+def _is_accepted(member: Member, token: str) -> bool:
+    message = _post(member, "auth/status", token).get("message")
+    assert message in (None, "etcdserver: invalid auth token")
+    return message is None
+
+
+def _password_flags(directory: Path) -> tuple[str, ...]:
+    (directory / "password").write_text("secret")
+    return "--bcrypt-cost=4", f"--root-password-file={directory / 'password'}"
+
+
+def test_token_survives_a_restart_unless_it_has_ended_meanwhile(tmp_path: Path) -> None:
+    with running_cluster(rusd_command(), tmp_path, 3, _password_flags(tmp_path)) as cluster:
+        restarted, other, _ = cluster.members
+        root = dict(_root_token(other))["token"]
+        tokens = {}
+        for name in ("kept", "left-before", "left", "changed", "deleted"):
+            _post(other, "auth/user/add", root, name=name, password="p")
+            tokens[name] = _post(restarted, "auth/authenticate", name=name, password="p")["token"]
+        _post(restarted, "auth/logout", tokens["left-before"])
+        restarted.stop()
+        saved = (restarted.data_dir / "member" / "tokens").read_text()
+        assert not any(each.partition(".")[0][-16:] in saved for each in (root, *tokens.values()))
+        _post(other, "auth/logout", tokens["left"])
+        _post(other, "auth/user/changepw", root, name="changed", password="q")
+        _post(other, "auth/user/delete", root, name="deleted")
+        _post(other, "auth/user/add", root, name="deleted", password="p")
+        restarted.start()
+        assert [name for name, each in tokens.items() if _is_accepted(restarted, each)] == ["kept"]
+
+        restarted.stop()
+        _post(other, "auth/disable", root)
+        _post(other, "auth/enable")
+        restarted.start()
+        assert not _is_accepted(restarted, tokens["kept"])
+
+
+def test_token_survives_a_rolling_restart_during_writes(tmp_path: Path) -> None:
+    """A busy member stops with entries that it has received, but not yet written to its WAL."""
+    with running_cluster(rusd_command(), tmp_path, 3, _password_flags(tmp_path)) as cluster:
+        token = dict(_root_token(cluster.members[0]))["token"]
+
+        def write(member: Member, is_stopped: Event) -> None:
+            while not is_stopped.is_set():
+                _post(member, "kv/put", token, key="aw==")
+
+        for member in cluster.members:
+            is_stopped = Event()
+            others = [each for each in cluster.members if each is not member]
+            with ThreadPoolExecutor() as pool, ExitStack() as stack:
+                stack.callback(is_stopped.set)
+                writers = [pool.submit(write, each, is_stopped) for each in others * 2]
+                member.stop()
+            assert not any(each.exception() for each in writers)
+            member.start()
+            assert _is_accepted(member, token)
+
+
+def test_saved_tokens_count_only_for_the_data_and_the_time_of_the_stop(tmp_path: Path) -> None:
+    with running_member(rusd_command(), tmp_path, _password_flags(tmp_path)) as member:
+        path = member.data_dir / "member" / "tokens"
+
+        def stop_with_token() -> str:
+            token = _post(member, "auth/authenticate", name="root", password="secret")["token"]
+            member.stop()
+            return token
+
+        token = stop_with_token()
+        before_logout = path.read_text()
+        member.start()
+        assert _is_accepted(member, token)
+        assert not path.exists()
+        _post(member, "auth/logout", token)
+        member.stop()
+        path.write_text(before_logout)
+        member.start()
+        assert not _is_accepted(member, token)
+
+        token = stop_with_token()
+        position, stopped_at, *rest = json.loads(path.read_text())
+        path.write_text(json.dumps([position, stopped_at + 3600, *rest]))
+        member.start()
+        assert not _is_accepted(member, token), "the clock is before the stop"
+
+        token = stop_with_token()
+        member.flags = (*member.flags, "--force-new-cluster")
+        member.start()
+        assert not _is_accepted(member, token)
+
+
+def test_logout_ends_the_watch_of_a_console_but_not_an_application(tmp_path: Path) -> None:
+    with (
+        running_member(rusd_command(), tmp_path, _password_flags(tmp_path)) as member,
+        ExitStack() as stack,
+    ):
+        application = dict(_root_token(member))["token"]
+        console = _post(member, "auth/authenticate", name="root", password="secret")["token"]
+        watches = []
+        for token in (console, application):
+            connection = HTTPConnection(member.host, member.port, timeout=60)
+            request = '{"create_request": {"key": "aw=="}}'
+            stack.callback(connection.close)
+            connection.request("POST", "/v3/watch", request, {"Authorization": token})
+            watches.append(connection.getresponse())
+            assert b"created" in watches[-1].readline()
+        _post(member, "auth/logout", console)
+        _post(member, "kv/put", application, key="aw==")
+        assert [b"events" in each.readline() for each in watches] == [False, True]
 
 
 def _root_token(member: Member) -> Metadata:

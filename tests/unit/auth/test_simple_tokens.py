@@ -112,6 +112,17 @@ def test_logout_ends_only_the_earlier_console_tokens_of_its_user() -> None:
     assert all(accepts_token(member.tokens, each) and login_revision(each) == 7 for each in kept)
 
 
+@pytest.mark.parametrize(("downtime_s", "is_valid"), [(49, True), (51, False)])
+def test_saved_token_keeps_its_expiry(downtime_s, is_valid) -> None:
+    before, after = TokenHarness(), TokenHarness()
+    before.applied = after.applied = 1
+    before.tokens.add(TokenRecord("a", secret_digest("secret"), b""), 1)
+    before.now += TOKEN_TTL_S - 100
+    after.tokens.load(before.tokens.save(), downtime_s)
+    after.now += 50
+    assert accepts_token(after.tokens, "secret.1") is is_valid
+
+
 def test_revoke_user_affects_only_that_users_tokens() -> None:
     member = TokenHarness()
     first = member.log_in("a")
