@@ -46,10 +46,10 @@ def save_tokens(tokens: SimpleTokens, member: Member, data_dir: Path, log: Logge
         log.warn("failed to save the auth tokens; clients must log in again", error=error)
 
 
-def load_tokens(tokens: SimpleTokens, member: Member, data_dir: Path, log: Logger) -> float | None:
+def load_tokens(tokens: SimpleTokens, member: Member, data_dir: Path, log: Logger) -> bool:
     """Gives a member that has applied nothing since its start the tokens of its previous run.
 
-    Returns the Unix time at which that run stopped, or None if its tokens are not kept.
+    Returns whether they are kept.
     """
 
     def parse(text: str) -> tuple[object, float, SavedTokens]:
@@ -61,9 +61,9 @@ def load_tokens(tokens: SimpleTokens, member: Member, data_dir: Path, log: Logge
         MemberFile.TOKENS.remove(data_dir)
     except OSError as error:
         log.warn("failed to load the auth tokens; clients must log in again", error=error)
-        return None
+        return False
     if content is None:
-        return None
+        return False
     position, stopped_at, saved = content
     downtime_s = member.environment.time() - stopped_at
     # Safety: at any other position, the member may have missed or discarded a revocation.
@@ -74,9 +74,9 @@ def load_tokens(tokens: SimpleTokens, member: Member, data_dir: Path, log: Logge
             current=_position(member),
             downtime=downtime_s,
         )
-        return None
+        return False
     tokens.load(saved, downtime_s)
-    return stopped_at
+    return True
 
 
 def _position(member: Member) -> list[int]:

@@ -127,17 +127,16 @@ class Listeners:
         """Accepts the auth tokens of the previous run, and those that were issued while this member
         was down.
 
-        It accepts the latter only if the downtime was shorter than the token TTL, so that none
-        of them can have expired.
+        It accepts the latter only if the member was current less than the token TTL ago, so that
+        none of them can have expired. A member may have been cut off long before it has stopped.
         """
         member = self._member
         last_index = member.consensus.raw_node.last_index
-        down_since: float = member.jobs.revision_times.current_until
-        if isinstance(self._tokens, SimpleTokens):
-            stopped_at = load_tokens(self._tokens, member, Path(self._config.data_dir), self._log)
-            if stopped_at is not None:
-                last_index = member.consensus.replica.applied_index
-                down_since = stopped_at
+        down_since = member.jobs.revision_times.current_until
+        if isinstance(self._tokens, SimpleTokens) and load_tokens(
+            self._tokens, member, Path(self._config.data_dir), self._log
+        ):
+            last_index = member.consensus.replica.applied_index
         ttl_s = self._config.auth_token_ttl or DEFAULT_TOKEN_TTL_S
         now = member.environment.time
         member.storage.auth_applier.activate_tokens(

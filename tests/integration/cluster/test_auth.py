@@ -134,6 +134,23 @@ def test_token_survives_a_restart_unless_it_has_ended_meanwhile(tmp_path: Path) 
         assert not _is_accepted(restarted, tokens["kept"])
 
 
+def test_short_restart_of_a_member_that_was_behind_revives_no_expired_token(tmp_path: Path) -> None:
+    ttl_s = 4
+    flags = *_password_flags(tmp_path), f"--auth-token-ttl={ttl_s}"
+    with running_cluster(rusd_command(), tmp_path, 3, flags) as cluster:
+        restarted, other, _ = cluster.members
+        _root_token(restarted)
+        restarted.stop()
+        missed = dict(_root_token(other))["token"]
+        time.sleep(ttl_s)
+        # This is the file of a member that was cut off meanwhile, and has only just stopped.
+        path = restarted.data_dir / "member" / "tokens"
+        position, _, *rest = json.loads(path.read_text())
+        path.write_text(json.dumps([position, time.time(), *rest]))
+        restarted.start()
+        assert not _is_accepted(restarted, missed)
+
+
 def test_token_survives_a_rolling_restart_during_writes(tmp_path: Path) -> None:
     """A busy member stops with entries that it has received, but not yet written to its WAL."""
     with running_cluster(rusd_command(), tmp_path, 3, _password_flags(tmp_path)) as cluster:
