@@ -226,10 +226,11 @@ class PkiService:
 
     def _revoke_predecessors(self, new: pb.Record) -> None:
         """Revokes the certificates of an earlier user whose name is about to be used again, and
-        whose deletion no member has seen, as under version 0.4.0.
+        whose deletion no member has seen, as after a restore or under version 0.4.0.
         """
-        if self._auth_store.enabled and self._auth_store.find_user(new.user) is None:
-            named = [each for each in self._ledger.records.values() if each.user == new.user]
+        user = pki.console_user(new) or new.user
+        if self._auth_store.enabled and self._auth_store.find_user(user) is None:
+            named = [each for each in self._ledger.records.values() if pki.belongs_to(each, user)]
             self._ledger.revoke(x.serial for x in named if x.auth_revision < new.auth_revision)
 
     def _subject(self, request: pb.IssueRequest) -> tuple[str, str]:

@@ -15,6 +15,7 @@ import grpc
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, pkcs12
 
+from rusd.pb.pki_pb2 import IssueRequest
 from rusd.pb.rpc_pb2 import PutRequest, RangeRequest
 from rusd.pki.authority import Credential, generate_key
 from tests.support.cluster.setup import TIMEOUT_S, Machine, machines
@@ -187,6 +188,27 @@ def test_gateway_issues_only_for_a_console_certificate_with_its_own_users_token(
 
     member.rusd("ctl", "user", "delete", "dana")
     assert re.search(r"console of dana .* revoked", member.rusd("cert", "list"))
+
+
+def test_new_user_ends_the_certificates_of_a_lost_user_with_its_name(
+    member: Machine, tmp_path: Path
+) -> None:
+    """A restore loses a user without a deletion, which leaves certificates that have no user."""
+    public = generate_key().public_key()
+    pem = public.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
+    files = (member.pki / name for name in ("client-ca.crt", "root.key", "root.crt"))
+    credentials = grpc.ssl_channel_credentials(*(each.read_bytes() for each in files))
+    options = [("grpc.enable_http_proxy", 0)]
+    with grpc.secure_channel(urlsplit(member.url).netloc, credentials, options) as channel:
+        for name, holder in ("lost", ""), ("root", "console of lost"):
+            request = IssueRequest(name=name, holder=holder, lifetime_s=600, public_key=pem)
+            channel.unary_unary("/rusdpki.Pki/Issue")(request.SerializeToString(), TIMEOUT_S)
+    # This raises the auth revision. The name is also that of the machines' peer certificates.
+    issue(member, "rusd peer", tmp_path)
+    member.rusd("cert", "console", "lost", f"--out={tmp_path}")
+    listed = member.rusd("cert", "list")
+    assert sorted(re.findall(r" lost .* (valid|revoked)", listed)) == ["revoked"] * 2 + ["valid"]
+    assert re.findall(r"peer port .* (valid|revoked)", listed) == ["valid"]
 
 
 def test_prefix_is_granted_exactly_as_given(member: Machine, tmp_path: Path) -> None:
