@@ -254,19 +254,14 @@ def server_chain(state: pb.State, leaf: x509.Certificate) -> str:
 
 
 def console_user(record: pb.Record) -> str:
-    """Returns the user for whom `rusd cert console` has issued a certificate of root, or ""."""
-    is_for_console = (record.kind, record.user) == (pb.Record.USER, ROOT_USER)
-    if is_for_console and record.holder.startswith(CONSOLE_HOLDER_PREFIX):
-        return record.holder.removeprefix(CONSOLE_HOLDER_PREFIX)
-    return ""
+    """Returns the user whose certificate is from `rusd cert console`, or ""."""
+    is_for_console = record.holder == CONSOLE_HOLDER_PREFIX + record.user
+    return record.user if is_for_console and record.kind == pb.Record.USER else ""
 
 
 def belongs_to(record: pb.Record, user: str) -> bool:
-    """Returns whether a certificate has a user's name, or is for that user's console."""
-    return record.kind == pb.Record.USER and user in (
-        record.user,
-        console_user(record) or record.user,
-    )
+    """Returns whether a certificate is a user's. A machine's may have the same name."""
+    return (record.kind, record.user) == (pb.Record.USER, user)
 
 
 def record_of(certificate: x509.Certificate, kind: pb.Record.Kind, holder: str = "") -> pb.Record:

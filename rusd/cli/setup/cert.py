@@ -248,14 +248,14 @@ def console(session: CommandSession, args: tuple[str, ...], out: str, valid_for:
     """Let an administrator use the web console.
 
     It gives USER the root role, and creates that user if necessary. The browser gets a certificate
-    of root, with which USER can also invite machines and issue certificates from the page. It ends
-    when USER is deleted. For a user with fewer permissions, run `rusd cert issue --browser`.
+    with which USER can also invite machines and issue certificates from the page, while it has that
+    role. For a user with fewer permissions, run `rusd cert issue --browser`.
     """
     user = _user_argument(args)
     directory = Path(out)
     _prepare_output(directory, "rusd-ca.crt")
     holder = pki.CONSOLE_HOLDER_PREFIX + user
-    request = pb.IssueRequest(name=pki.ROOT_USER, holder=holder, lifetime_s=valid_for)
+    request = pb.IssueRequest(name=user, holder=holder, lifetime_s=valid_for)
     key, response = methods.issue(session, request)
     password = secrets.token_hex(_PASSWORD_BYTES)
     is_new = _ensure_user(session, user, [pki.ROOT_USER], password)

@@ -2,8 +2,8 @@
 
 Only a caller with root's certificate gets a grant. The JSON gateway ignores certificates, because
 a browser presents its own for other sites' requests too, and a proxy for all its clients. So the
-console needs two credentials to call Issue: the certificate of root that `rusd cert console` has
-issued for one user, and that user's token. No method that returns the CAs' keys has an HTTP route.
+console needs two credentials to call Issue: the certificate that `rusd cert console` has issued to
+an administrator, and that user's token. No method that returns the CAs' keys has an HTTP route.
 """
 
 import asyncio
@@ -228,9 +228,8 @@ class PkiService:
         """Revokes the certificates of an earlier user whose name is about to be used again, and
         whose deletion no member has seen, as after a restore or under version 0.4.0.
         """
-        user = pki.console_user(new) or new.user
-        if self._auth_store.enabled and self._auth_store.find_user(user) is None:
-            named = [each for each in self._ledger.records.values() if pki.belongs_to(each, user)]
+        if self._auth_store.enabled and self._auth_store.find_user(new.user) is None:
+            named = [x for x in self._ledger.records.values() if pki.belongs_to(x, new.user)]
             self._ledger.revoke(x.serial for x in named if x.auth_revision < new.auth_revision)
 
     def _subject(self, request: pb.IssueRequest) -> tuple[str, str]:

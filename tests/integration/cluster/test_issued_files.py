@@ -186,6 +186,11 @@ def test_gateway_issues_only_for_a_console_certificate_with_its_own_users_token(
         assert "rusd cert console" in invite(files, token)["message"]
     assert post(console, "pki/join", own_token)["message"] == "Not Found"
 
+    member.rusd("ctl", "user", "revoke-role", "dana", "root")
+    assert invite(console, own_token)["message"] == "etcdserver: permission denied"
+    flags = f"--cacert={tmp_path}/rusd-ca.crt", f"--cert={console[0]}", f"--key={console[1]}"
+    denial = member.rusd("ctl", f"--endpoints={member.url}", *flags, "user", "list", code=1)
+    assert "permission denied" in denial
     member.rusd("ctl", "user", "delete", "dana")
     assert re.search(r"console of dana .* revoked", member.rusd("cert", "list"))
 
@@ -200,7 +205,7 @@ def test_new_user_ends_the_certificates_of_a_lost_user_with_its_name(
     credentials = grpc.ssl_channel_credentials(*(each.read_bytes() for each in files))
     options = [("grpc.enable_http_proxy", 0)]
     with grpc.secure_channel(urlsplit(member.url).netloc, credentials, options) as channel:
-        for name, holder in ("lost", ""), ("root", "console of lost"):
+        for name, holder in ("lost", ""), ("lost", "console of lost"):
             request = IssueRequest(name=name, holder=holder, lifetime_s=600, public_key=pem)
             channel.unary_unary("/rusdpki.Pki/Issue")(request.SerializeToString(), TIMEOUT_S)
     # This raises the auth revision. The name is also that of the machines' peer certificates.
