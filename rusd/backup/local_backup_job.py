@@ -30,6 +30,7 @@ from rusd.maintenance.job import MemberJob, Parts
 from rusd.maintenance.revision_times import RevisionTimeIndex
 from rusd.maintenance.setting_table import LOCAL_BACKUP_SHARE, SETTINGS
 from rusd.mvcc.store.errors import UnknownTimeError
+from rusd.node.credential_hooks import CredentialHooks
 from rusd.runtime.files import exists
 from rusd.runtime.metric_family import MetricFamily, gauge
 from rusd.runtime.time_format import format_utc_time
@@ -66,10 +67,17 @@ def surplus_backups(backups: Sequence[LocalBackup]) -> list[LocalBackup]:
 class LocalBackupJob(MemberJob):
     """Keeps this member's local backups. It does nothing in a cluster that has only flags."""
 
-    def __init__(self, parts: Parts, settings: ClusterSettings, times: RevisionTimeIndex) -> None:
+    def __init__(
+        self,
+        parts: Parts,
+        settings: ClusterSettings,
+        times: RevisionTimeIndex,
+        credentials: CredentialHooks,
+    ) -> None:
         super().__init__(parts)
         self._settings = settings
         self._times = times
+        self._credentials = credentials
         self._now = parts.environment.now
         self._thread = parts.environment.create_executor(1, "local-backup")
         self._file_sizes: dict[LocalBackup, dict[int, int]] = {}
@@ -214,8 +222,9 @@ class LocalBackupJob(MemberJob):
         if shortage := await self._find_shortage():
             raise OSError(shortage)
         unix_time = int(self._environment.time())
+        sealed = await self._credentials.seal()
         backup = await self._run(
-            lambda: create_local_backup(self._engine, self._data_dir, unix_time)
+            lambda: create_local_backup(self._engine, self._data_dir, unix_time, sealed)
         )
         await self._add(backup)
         self._due_at = now + _INTERVAL_S

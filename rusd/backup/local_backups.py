@@ -24,6 +24,7 @@ from typing import Final
 
 from rusd.backup.export_file import check_file_target, export_to_file
 from rusd.backup.reader import ProgressBarFactory
+from rusd.backup.writer import attach_seal
 from rusd.mvcc.store.metadata import read_store_metadata
 from rusd.raft.history import History
 from rusd.runtime.files import list_directory, sync_directory
@@ -96,8 +97,10 @@ def export_local_backup(
     export_to_file(backup.path, file, progress or (lambda *_: nullcontext(lambda _: None)))
 
 
-def create_local_backup(engine: Engine, data_dir: Path, unix_time: int) -> LocalBackup:
-    """Backs up an open database. Blocks, and raises OSError."""
+def create_local_backup(
+    engine: Engine, data_dir: Path, unix_time: int, sealed: bytes = b""
+) -> LocalBackup:
+    """Backs up an open database, with the `sealed` CAs. Blocks, and raises OSError."""
     directory = backups_directory(data_dir)
     make_directory(directory)
     remove_unfinished(data_dir)
@@ -115,6 +118,7 @@ def create_local_backup(engine: Engine, data_dir: Path, unix_time: int) -> Local
         fields = asdict(backup)
         del fields["path"]
         (partial / _DESCRIPTION_FILE).write_text(json.dumps(fields) + "\n")
+        attach_seal(partial, sealed)
         # The member thins out its own record of when revisions were written, as they get older.
         times = MemberFile.REVISION_TIMES
         with suppress(FileNotFoundError):

@@ -15,7 +15,8 @@ from threading import Lock
 from typing import Final, TypeVar
 
 from rusd.backup.export_worker import SIZE_PREFIX
-from rusd.backup.writer import ExportError, export
+from rusd.backup.writer import ExportError, attach_seal, export
+from rusd.node.credential_hooks import CredentialHooks
 from rusd.runtime.files import list_directory
 from rusd.runtime.worker_process import WorkerProcess
 from rusd.storage.datadir import temporary_checkpoint_dir
@@ -45,11 +46,12 @@ class OpenBackup:
     All methods except `stop` may block, so call them on a worker thread.
     """
 
-    def __init__(self, engine: Engine, saved_at: int = 0) -> None:
+    def __init__(self, engine: Engine, saved_at: int = 0, sealed: bytes = b"") -> None:
         self.size = 0
         """The size of the snapshot in bytes. It is set by `start`."""
         self._engine = engine
         self._saved_at = saved_at
+        self._sealed = sealed
         self._file = BytesIO()
         self._worker: WorkerProcess | None = None
         self._stopped = False
@@ -68,6 +70,7 @@ class OpenBackup:
                 directory.mkdir(mode=0o700)
                 checkpoint = directory / "tables"
                 self._engine.checkpoint(checkpoint)
+                attach_seal(checkpoint, self._sealed)
                 if (
                     sum(path.stat().st_size for path in list_directory(checkpoint, "*.sst"))
                     > _MAX_IN_PROCESS_BYTES
@@ -138,11 +141,17 @@ class OpenBackup:
 class BackupProducer:
     """Produces a member's backups and limits their concurrency. Use it on the event loop."""
 
-    def __init__(self, engine: Engine, threads: Executor | None = None) -> None:
+    def __init__(
+        self,
+        engine: Engine,
+        threads: Executor | None = None,
+        credentials: CredentialHooks | None = None,
+    ) -> None:
         """Creates a producer of snapshots of the database `engine`. Blocking work runs on
-        `threads`, or by default on a dedicated thread pool.
+        `threads`, or by default on a dedicated thread pool. With `credentials`, they have a seal.
         """
         self._engine = engine
+        self._credentials = credentials or CredentialHooks()
         self._open_backup_semaphore = asyncio.Semaphore(MAX_OPEN_BACKUPS)
         self._preparation_lock = asyncio.Semaphore(1)
         self.waiting_requests = 0
@@ -162,12 +171,13 @@ class BackupProducer:
 
         Raises BackupError.
         """
+        sealed = await self._credentials.seal()
         self.waiting_requests += 1
         try:
             await self._open_backup_semaphore.acquire()
         finally:
             self.waiting_requests -= 1
-        backup = OpenBackup(self._engine, saved_at)
+        backup = OpenBackup(self._engine, saved_at, sealed)
         try:
             # Preparing a backup saturates the disk and one core, so prepare one at a time.
             async with self._preparation_lock:

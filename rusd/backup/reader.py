@@ -267,6 +267,10 @@ class BackupReader:
         """Yields the rows of the cluster's settings. Raises SchemaError for an invalid one."""
         return map(_check_setting, self.database.items(schema.SETTINGS))
 
+    def seal(self) -> bytes:
+        """Returns the CAs as encrypted to the recovery key; empty if the file has none."""
+        return dict(self.database.items(schema.SEAL)).get(schema.SEAL, b"")
+
     def member_keys(self) -> dict[int, bytes]:
         """Returns the public keys of the members that the cluster had. Raises SchemaError."""
         return {_parse_member_id(id_): key for id_, key in self.database.items(schema.MEMBER_KEYS)}

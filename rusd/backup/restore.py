@@ -122,8 +122,8 @@ def restore_staged(
 ) -> StoreMetadata:
     """Like `restore`, for a caller that has its own staging directory, to download files first.
 
-    `kept_rows` are state rows that replace the snapshot's. Only a cluster of one can have them,
-    because the first epoch's digest does not cover them.
+    `kept_rows` are state rows that replace the snapshot's, or with None delete them. Only a cluster
+    of one can have them, because the first epoch's digest does not cover them.
     """
     ensure_format(staged.directory)
     member = staged.directory / "member"
@@ -191,11 +191,11 @@ def populate_member_dir(
             totals_row(engine.tables, len(lessor)),
             (IMPORTED_REVISION_ROW, U64.pack(last_revision)),
             epoch_row(initial_epoch([*state, (b"records", builder.digest())])),
-            *kept_rows,
-            *backup.extra_state_rows(),
         ):
             if row is not None:
                 batch.put(name, row)
+        for name, row in (*kept_rows, *backup.extra_state_rows()):
+            batch.delete(name) if row is None else batch.put(name, row)
         engine.tables.write(batch)
         engine.flush()
     finally:

@@ -35,6 +35,10 @@ SETTINGS: Final = b"rusdSettings"
 """rusd's own bucket, which etcd ignores: "setting/" and a name -> rusd.Setting. It exists only if
 the cluster stores settings.
 """
+SEAL: Final = b"rusdSeal"
+"""rusd's own bucket, which etcd ignores: its own name -> the CAs and the records, encrypted to the
+recovery key (`rusd.pki.recovery_key`). It exists only if the cluster has such a key.
+"""
 
 CONSISTENT_INDEX: Final = b"consistent_index"
 TERM: Final = b"term"

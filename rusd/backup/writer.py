@@ -13,7 +13,7 @@ Backup tools expect a bbolt file, and the same format lets users migrate in both
 import json
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, Final
 
 from rocksdict import Rdict
 
@@ -29,15 +29,24 @@ from rusd.mvcc.store.metadata import SETTING_ROW_PREFIX, StoreMetadata, read_sto
 from rusd.mvcc.store.prefix_quotas import QUOTA_ROW_PREFIX
 from rusd.pb.lease_pb2 import Lease
 from rusd.pb.rpc_pb2 import AlarmResponse, Member
+from rusd.runtime.files import exists
 from rusd.statemachine.alarms import AlarmStore
 from rusd.statemachine.lessor import ROW_PREFIX, Lessor
 from rusd.statemachine.membership import Membership
 from rusd.storage.engine import open_read_only
 from rusd.storage.manifest import live_files
 
+_SEAL_FILE: Final = "seal.age"
+
 
 class ExportError(Exception):
     """The checkpoint cannot be exported."""
+
+
+def attach_seal(checkpoint: Path, sealed: bytes) -> None:
+    """Has `export` put the result of `CredentialHooks.seal` into the snapshot. Raises OSError."""
+    if sealed:
+        (checkpoint / _SEAL_FILE).write_bytes(sealed)
 
 
 def export(
@@ -52,6 +61,8 @@ def export(
     # Call `live_files` only to check RocksDB's MANIFEST: it raises if that file is corrupt. RocksDB
     # itself may silently open an older state instead, and the backup would lack recent writes.
     live_files(checkpoint)
+    seal_file = checkpoint / _SEAL_FILE
+    sealed = seal_file.read_bytes() if exists(seal_file) else b""
     with open_read_only(checkpoint) as tables:
         membership = Membership.load(tables.state)
         if membership is None:
@@ -60,14 +71,14 @@ def export(
         # Verify the data during the first pass, in which `measure` reads all items to compute the
         # file's layout. Corruption is thus found before the first byte is written to `target`.
         verified_items = to_bucket_items(scan_and_verify(tables, lease_count))
-        layout = measure(_buckets(tables, membership, verified_items, saved_at))
+        layout = measure(_buckets(tables, membership, verified_items, saved_at, sealed))
         on_size(layout.size)
         items = read_key_bucket(tables, read_store_metadata(tables.state).revision)
-        write(target, _buckets(tables, membership, items, saved_at), layout)
+        write(target, _buckets(tables, membership, items, saved_at, sealed), layout)
 
 
 def _buckets(
-    tables: Backend, membership: Membership, key_items: BucketItems, saved_at: int
+    tables: Backend, membership: Membership, key_items: BucketItems, saved_at: int, sealed: bytes
 ) -> Buckets:
     metadata = read_store_metadata(tables.state)
     yield schema.KEY, key_items
@@ -90,6 +101,8 @@ def _buckets(
         yield schema.QUOTAS, quotas
     if settings := list(scan_prefix(tables.state, SETTING_ROW_PREFIX)):
         yield schema.SETTINGS, settings
+    if sealed:
+        yield schema.SEAL, [(schema.SEAL, sealed)]
 
 
 def _meta_bucket(metadata: StoreMetadata, membership: Membership, saved_at: int) -> BucketItems:

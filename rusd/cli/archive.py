@@ -378,6 +378,22 @@ def delete(url: str, key_file: str, timeline: str, force: bool, yes: bool) -> No
     click.echo(f"Deleted timeline {timeline} ({size})")
 
 
+@archive.command()
+@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+def keygen(file: Path) -> None:
+    """Write a new key for --archive-key-file, in the format of age-keygen."""
+    from rusd.pki.recovery_key import SecretKey
+
+    # Safety: the backups that an overwritten key has encrypted would be lost.
+    if exists(file):
+        raise CommandError(f"{file} already exists: choose another name")
+    try:
+        SecretKey.generate().write(file, "The key of a rusd archive.")
+    except OSError as error:
+        raise CommandError(str(error)) from None
+    click.echo(f"Wrote {file}. Keep a copy elsewhere: without it, the archive cannot be restored.")
+
+
 @contextmanager
 def open_catalog(
     url: str, key_file: str, retry_s: float, needs_key: bool = True

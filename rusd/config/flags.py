@@ -482,7 +482,9 @@ class Config(NamedTuple):
         "on all members disables archiving",
     )
     archive_key_file: str = _archive_flag(
-        TEXT, "", "key from age-keygen that encrypts and authenticates the archive; not inherited"
+        TEXT,
+        "",
+        "key from `rusd archive keygen` that encrypts and authenticates the archive; not inherited",
     )
     archive_keep: float = _archive_flag(
         DAYS, "30d", "retention of the archive, which is its recovery window; 0 keeps everything"

@@ -1,7 +1,7 @@
 """Probes the other members on behalf of a running member, and responds to their probes."""
 
 import asyncio
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -23,10 +23,12 @@ from rusd.membership.probe import (
     RECOVERY_GRACE_S,
     PeerUrls,
     ProbeResult,
+    is_later_recovery,
     probe,
     sorted_peer_urls,
 )
 from rusd.membership.resolution import ResolutionStore
+from rusd.node.credential_hooks import CredentialHooks
 from rusd.pb import membership_pb2 as pb
 from rusd.peers.errors import PeerCallError
 from rusd.peers.handshake import decode_position, encode_position
@@ -60,6 +62,8 @@ class ClusterProber(MemberJob):
         self._resolved_urls: tuple[PeerUrls, PeerUrls] = (), ()
         """The registered URLs that `_actual_urls` last looked up in DNS, and its result."""
         self._had_leader_at = self._loop.time()
+        self._credentials = CredentialHooks()
+        self._retire: Callable[[], None] | None = None
         self.awaits_operator = False
         """Whether the responses say that this member waits for `rusd conflict resolve`."""
         parts.peers.register_rpc_handler(PeerMethod.PROBE, self._serve_probe, public=True)
@@ -91,6 +95,11 @@ class ClusterProber(MemberJob):
             trusted_keys=self._keys.trusted.SerializeToString(),
             recovery_time_us=self._resolutions.recovery_time_us,
         )
+
+    def accept_notices(self, credentials: CredentialHooks, retire: Callable[[], None]) -> None:
+        """Calls `retire` once a probe proves that `rusd init --from` has replaced this cluster."""
+        self._credentials = credentials
+        self._retire = retire
 
     def record_leader(self) -> None:
         """Notes whether there is a leader now. Call it periodically."""
@@ -251,6 +260,16 @@ class ClusterProber(MemberJob):
             raise PeerCallError("the request is not a ProbeRequest") from None
         position = decode_position(request.position)
         state = self._process_state()
+        successor = pb.ProcessState(
+            recovery_time_us=self._credentials.time_of_notice(request.notice)
+            if request.notice
+            else 0
+        )
+        # Safety: only the holder of the recovery key stops a machine, and not if it has served on.
+        if self._retire is not None and is_later_recovery(successor, state):
+            self._log.warn("`rusd init --from` has replaced this cluster; its data stays untouched")
+            self._loop.call_soon(self._retire)
+            self._retire = None
         state.relation = relation = self._replica.raw.compare_position(position)
         # The request's content is not trusted, because any process may send a probe. Only remember
         # the sender's URLs, so that this member probes them itself and judges the response.

@@ -14,7 +14,7 @@ from google.protobuf.internal import builder as _builder
 from rusd.pb import rpc_pb2 as rpc__pb2
 
 
-DESCRIPTOR = POOL.AddSerializedFile(b'\n\rmachine.proto\x12\x0brusdmachine\x1a\trpc.proto\"\xd4\x02\n\rMachineRecord\x12/\n\x05state\x18\x01 \x01(\x0e\x32 .rusdmachine.MachineRecord.State\x12\x12\n\ncluster_id\x18\x02 \x01(\x06\x12!\n\x03own\x18\x03 \x01(\x0b\x32\x14.etcdserverpb.Member\x12$\n\x06others\x18\x04 \x03(\x0b\x32\x14.etcdserverpb.Member\x12\x0f\n\x07\x61ttempt\x18\x05 \x01(\x0c\x12\x11\n\tis_moving\x18\x06 \x01(\x08\x12\x18\n\x10has_shared_hosts\x18\x07 \x01(\x08\x12&\n\x08\x65xpected\x18\x08 \x03(\x0b\x32\x14.etcdserverpb.Member\x12\x17\n\x0fis_being_erased\x18\t \x01(\x08\"6\n\x05State\x12\x07\n\x03NEW\x10\x00\x12\x0b\n\x07JOINING\x10\x01\x12\n\n\x06MEMBER\x10\x02\x12\x0b\n\x07RETIRED\x10\x03\x62\x06proto3')
+DESCRIPTOR = POOL.AddSerializedFile(b'\n\rmachine.proto\x12\x0brusdmachine\x1a\trpc.proto\"\xeb\x02\n\rMachineRecord\x12/\n\x05state\x18\x01 \x01(\x0e\x32 .rusdmachine.MachineRecord.State\x12\x12\n\ncluster_id\x18\x02 \x01(\x06\x12!\n\x03own\x18\x03 \x01(\x0b\x32\x14.etcdserverpb.Member\x12$\n\x06others\x18\x04 \x03(\x0b\x32\x14.etcdserverpb.Member\x12\x0f\n\x07\x61ttempt\x18\x05 \x01(\x0c\x12\x11\n\tis_moving\x18\x06 \x01(\x08\x12\x18\n\x10has_shared_hosts\x18\x07 \x01(\x08\x12&\n\x08\x65xpected\x18\x08 \x03(\x0b\x32\x14.etcdserverpb.Member\x12\x17\n\x0fis_being_erased\x18\t \x01(\x08\x12\x15\n\rrestored_from\x18\n \x01(\t\"6\n\x05State\x12\x07\n\x03NEW\x10\x00\x12\x0b\n\x07JOINING\x10\x01\x12\n\n\x06MEMBER\x10\x02\x12\x0b\n\x07RETIRED\x10\x03\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -22,7 +22,7 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'machine_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_MACHINERECORD']._serialized_start=42
-  _globals['_MACHINERECORD']._serialized_end=382
-  _globals['_MACHINERECORD_STATE']._serialized_start=328
-  _globals['_MACHINERECORD_STATE']._serialized_end=382
+  _globals['_MACHINERECORD']._serialized_end=405
+  _globals['_MACHINERECORD_STATE']._serialized_start=351
+  _globals['_MACHINERECORD_STATE']._serialized_end=405
 # @@protoc_insertion_point(module_scope)

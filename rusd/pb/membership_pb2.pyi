@@ -42,14 +42,16 @@ DISABLED: RejoinCode
 CREDENTIALS_REQUIRED: RejoinCode
 
 class ProbeRequest(_message.Message):
-    __slots__ = ("position", "peer_urls", "verify")
+    __slots__ = ("position", "peer_urls", "verify", "notice")
     POSITION_FIELD_NUMBER: _ClassVar[int]
     PEER_URLS_FIELD_NUMBER: _ClassVar[int]
     VERIFY_FIELD_NUMBER: _ClassVar[int]
+    NOTICE_FIELD_NUMBER: _ClassVar[int]
     position: _peer_pb2.Position
     peer_urls: _containers.RepeatedScalarFieldContainer[str]
     verify: bool
-    def __init__(self, position: _Optional[_Union[_peer_pb2.Position, _Mapping]] = ..., peer_urls: _Optional[_Iterable[str]] = ..., verify: _Optional[bool] = ...) -> None: ...
+    notice: bytes
+    def __init__(self, position: _Optional[_Union[_peer_pb2.Position, _Mapping]] = ..., peer_urls: _Optional[_Iterable[str]] = ..., verify: _Optional[bool] = ..., notice: _Optional[bytes] = ...) -> None: ...
 
 class ProcessState(_message.Message):
     __slots__ = ("phase", "relation", "position", "cluster_id", "member_id", "name", "members", "has_leader", "is_stopped", "is_corrupt", "is_verified", "revision", "keys", "last_write_time", "superseded", "last_term", "last_index", "awaits_operator", "has_lost_entries", "removed", "recovery_time_us", "aged_write_time", "member_keys")

@@ -9,16 +9,42 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class State(_message.Message):
-    __slots__ = ("generations", "records", "member_lifetime_s", "requires_records")
+    __slots__ = ("generations", "records", "member_lifetime_s", "requires_records", "recovery_key", "successions", "foreign_issuers")
     GENERATIONS_FIELD_NUMBER: _ClassVar[int]
     RECORDS_FIELD_NUMBER: _ClassVar[int]
     MEMBER_LIFETIME_S_FIELD_NUMBER: _ClassVar[int]
     REQUIRES_RECORDS_FIELD_NUMBER: _ClassVar[int]
+    RECOVERY_KEY_FIELD_NUMBER: _ClassVar[int]
+    SUCCESSIONS_FIELD_NUMBER: _ClassVar[int]
+    FOREIGN_ISSUERS_FIELD_NUMBER: _ClassVar[int]
     generations: _containers.RepeatedCompositeFieldContainer[Generation]
     records: _containers.RepeatedCompositeFieldContainer[Record]
     member_lifetime_s: int
     requires_records: bool
-    def __init__(self, generations: _Optional[_Iterable[_Union[Generation, _Mapping]]] = ..., records: _Optional[_Iterable[_Union[Record, _Mapping]]] = ..., member_lifetime_s: _Optional[int] = ..., requires_records: _Optional[bool] = ...) -> None: ...
+    recovery_key: RecoveryKey
+    successions: _containers.RepeatedCompositeFieldContainer[Succession]
+    foreign_issuers: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, generations: _Optional[_Iterable[_Union[Generation, _Mapping]]] = ..., records: _Optional[_Iterable[_Union[Record, _Mapping]]] = ..., member_lifetime_s: _Optional[int] = ..., requires_records: _Optional[bool] = ..., recovery_key: _Optional[_Union[RecoveryKey, _Mapping]] = ..., successions: _Optional[_Iterable[_Union[Succession, _Mapping]]] = ..., foreign_issuers: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class RecoveryKey(_message.Message):
+    __slots__ = ("version", "recipient", "verifier")
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    RECIPIENT_FIELD_NUMBER: _ClassVar[int]
+    VERIFIER_FIELD_NUMBER: _ClassVar[int]
+    version: int
+    recipient: str
+    verifier: bytes
+    def __init__(self, version: _Optional[int] = ..., recipient: _Optional[str] = ..., verifier: _Optional[bytes] = ...) -> None: ...
+
+class Succession(_message.Message):
+    __slots__ = ("notice", "peer_urls", "issuer")
+    NOTICE_FIELD_NUMBER: _ClassVar[int]
+    PEER_URLS_FIELD_NUMBER: _ClassVar[int]
+    ISSUER_FIELD_NUMBER: _ClassVar[int]
+    notice: bytes
+    peer_urls: _containers.RepeatedScalarFieldContainer[str]
+    issuer: str
+    def __init__(self, notice: _Optional[bytes] = ..., peer_urls: _Optional[_Iterable[str]] = ..., issuer: _Optional[str] = ...) -> None: ...
 
 class Generation(_message.Message):
     __slots__ = ("number", "client", "peer", "phase")
@@ -58,10 +84,12 @@ class Record(_message.Message):
         MACHINE: _ClassVar[Record.Kind]
         INVITATION: _ClassVar[Record.Kind]
         MEMBER: _ClassVar[Record.Kind]
+        FOREIGN: _ClassVar[Record.Kind]
     USER: Record.Kind
     MACHINE: Record.Kind
     INVITATION: Record.Kind
     MEMBER: Record.Kind
+    FOREIGN: Record.Kind
     SERIAL_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     USER_FIELD_NUMBER: _ClassVar[int]
@@ -161,7 +189,14 @@ class JoinRequest(_message.Message):
     def __init__(self, attempt: _Optional[bytes] = ..., peer_url: _Optional[str] = ..., name: _Optional[str] = ..., host_name: _Optional[str] = ..., replaces: _Optional[str] = ..., is_read_replica: _Optional[bool] = ..., may_remove: _Optional[int] = ..., is_returning: _Optional[bool] = ..., cluster_id: _Optional[int] = ..., records: _Optional[_Iterable[_Union[Record, _Mapping]]] = ...) -> None: ...
 
 class JoinResponse(_message.Message):
-    __slots__ = ("header", "state", "name", "members", "lost", "is_admitted", "unreachable", "member_id")
+    __slots__ = ("header", "state", "name", "members", "lost", "is_admitted", "unreachable", "member_id", "standby_flags")
+    class StandbyFlagsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: bytes
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[bytes] = ...) -> None: ...
     HEADER_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
@@ -170,6 +205,7 @@ class JoinResponse(_message.Message):
     IS_ADMITTED_FIELD_NUMBER: _ClassVar[int]
     UNREACHABLE_FIELD_NUMBER: _ClassVar[int]
     MEMBER_ID_FIELD_NUMBER: _ClassVar[int]
+    STANDBY_FLAGS_FIELD_NUMBER: _ClassVar[int]
     header: _rpc_pb2.ResponseHeader
     state: State
     name: str
@@ -178,27 +214,32 @@ class JoinResponse(_message.Message):
     is_admitted: bool
     unreachable: _containers.RepeatedScalarFieldContainer[str]
     member_id: int
-    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., state: _Optional[_Union[State, _Mapping]] = ..., name: _Optional[str] = ..., members: _Optional[_Iterable[_Union[_rpc_pb2.Member, _Mapping]]] = ..., lost: _Optional[_Union[_rpc_pb2.Member, _Mapping]] = ..., is_admitted: _Optional[bool] = ..., unreachable: _Optional[_Iterable[str]] = ..., member_id: _Optional[int] = ...) -> None: ...
+    standby_flags: _containers.ScalarMap[str, bytes]
+    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., state: _Optional[_Union[State, _Mapping]] = ..., name: _Optional[str] = ..., members: _Optional[_Iterable[_Union[_rpc_pb2.Member, _Mapping]]] = ..., lost: _Optional[_Union[_rpc_pb2.Member, _Mapping]] = ..., is_admitted: _Optional[bool] = ..., unreachable: _Optional[_Iterable[str]] = ..., member_id: _Optional[int] = ..., standby_flags: _Optional[_Mapping[str, bytes]] = ...) -> None: ...
 
 class ListRequest(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("unless",)
+    UNLESS_FIELD_NUMBER: _ClassVar[int]
+    unless: bytes
+    def __init__(self, unless: _Optional[bytes] = ...) -> None: ...
 
 class ListResponse(_message.Message):
-    __slots__ = ("header", "records", "issuers", "generation", "unlisted", "has_previous_version_ca")
+    __slots__ = ("header", "records", "issuers", "generation", "unlisted", "has_previous_version_ca", "digest")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     RECORDS_FIELD_NUMBER: _ClassVar[int]
     ISSUERS_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     UNLISTED_FIELD_NUMBER: _ClassVar[int]
     HAS_PREVIOUS_VERSION_CA_FIELD_NUMBER: _ClassVar[int]
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
     header: _rpc_pb2.ResponseHeader
     records: _containers.RepeatedCompositeFieldContainer[Record]
     issuers: _containers.RepeatedScalarFieldContainer[str]
     generation: int
     unlisted: _containers.RepeatedScalarFieldContainer[str]
     has_previous_version_ca: bool
-    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., records: _Optional[_Iterable[_Union[Record, _Mapping]]] = ..., issuers: _Optional[_Iterable[str]] = ..., generation: _Optional[int] = ..., unlisted: _Optional[_Iterable[str]] = ..., has_previous_version_ca: _Optional[bool] = ...) -> None: ...
+    digest: bytes
+    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., records: _Optional[_Iterable[_Union[Record, _Mapping]]] = ..., issuers: _Optional[_Iterable[str]] = ..., generation: _Optional[int] = ..., unlisted: _Optional[_Iterable[str]] = ..., has_previous_version_ca: _Optional[bool] = ..., digest: _Optional[bytes] = ...) -> None: ...
 
 class RevokeRequest(_message.Message):
     __slots__ = ("serials",)
@@ -227,6 +268,12 @@ class RotateResponse(_message.Message):
     header: _rpc_pb2.ResponseHeader
     obstacles: _containers.RepeatedScalarFieldContainer[str]
     def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., obstacles: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class SetRecoveryKeyResponse(_message.Message):
+    __slots__ = ("header",)
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    header: _rpc_pb2.ResponseHeader
+    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ...) -> None: ...
 
 class SyncRequest(_message.Message):
     __slots__ = ("digest", "state", "knows_buckets", "buckets")

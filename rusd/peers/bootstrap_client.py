@@ -34,15 +34,19 @@ async def call_as_non_member(
     timeout: float,
     secure: SecureDialer | None = None,
     source: str = "",
+    *,
+    dials_revoked: bool = False,
 ) -> bytes:
     """Calls a peer RPC method from a process that is not a cluster member, trying each of the peer
-    `urls` until one succeeds. Returns the response body.
+    `urls` until one succeeds. Returns the response body. With `dials_revoked`, that may come from a
+    former machine, and must not be believed.
 
     The method must be registered as public. If all URLs fail, raises the last PeerCallError,
     PeerUnreachableError or TimeoutError. Raises TimeoutError after `timeout` seconds, and
     HandshakeRejectedError if the cluster requires a newer version.
     """
     context = _non_member_context(secure, source)
+    context.dials_revoked = dials_revoked
     error: Callable[[], Exception] = partial(PeerUnreachableError, "no peer URLs")
     try:
         async with asyncio.timeout(timeout):

@@ -123,6 +123,8 @@ class TransportContext:
     """Called with a member's ID when its process appears to have exited: its connection was lost,
     and all its peer URLs now refuse connections.
     """
+    dials_revoked: bool = False
+    """Whether a non-member's call also goes to a process whose key is not admitted."""
     source_address: str = ""
     """The local IP address to dial from, or "" to let the OS choose."""
     supported_feature_level: int = MAX_FEATURE_LEVEL

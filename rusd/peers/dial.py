@@ -63,7 +63,7 @@ async def dial(
         status = connection.key_status
         # Safety: a response to a non-member's call is believed for its certificate. An unlisted
         # machine is still heard, because it may serve a conflicting history.
-        if hello.purpose == ConnectionType.ASK and status not in _HEARD:
+        if hello.purpose == ConnectionType.ASK and not (status in _HEARD or context.dials_revoked):
             raise TlsHandshakeError(f"{url}: {status.value}")
         try:
             await _perform_handshake(context, connection, hello, handshake)

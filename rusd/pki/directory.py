@@ -29,6 +29,10 @@ from rusd.tls.chain import CERTIFICATE_PARSE_ERRORS, subject_alt_names
 from rusd.tls.pem import find_blocks
 
 STATE_FILE: Final = "authority.json"
+RECOVERY_KEY_FILE: Final = "recovery.key"
+"""Where `rusd init` leaves the recovery key for the operator to take away. No member reads it."""
+STANDBY_FILES: Final = ("standby-cacert", "standby-cert", "standby-key", "standby-password-file")
+"""The flags whose files `rusd join` copies from the inviting member, under the flags' names."""
 _RECENT_FILE: Final = "recent.json"
 CERTIFICATE_FILES: Final = {
     "trusted-ca-file": "client-ca.crt",
@@ -100,7 +104,12 @@ class PkiDirectory:
     def own_files(self) -> list[Path]:
         """Returns the paths of the files that this class writes, with the CAs' keys last."""
         derived = (*CERTIFICATE_FILES.values(), "root.crt", "root.key", "client.crl", "peer.crl")
-        return [self.path / name for name in (*derived, _RECENT_FILE, STATE_FILE)]
+        names = (*derived, *STANDBY_FILES, RECOVERY_KEY_FILE, _RECENT_FILE, STATE_FILE)
+        return [self.path / name for name in names]
+
+    def shared_cas(self) -> bytes:
+        """Returns the further client CAs that are meant for all members, in PEM format."""
+        return b"".join(find_blocks(self._shared_section("client"), "CERTIFICATE"))
 
     def appended_cas(self, state: pb.State, port: Port) -> list[bytes]:
         """Returns the CAs that an operator has added to a port's file on this machine alone."""
@@ -136,9 +145,11 @@ class PkiDirectory:
         """Stores all records that have changed since `save`."""
         self._write(_RECENT_FILE, _to_json(pb.State(records=records)))
 
-    def refresh(self, state: pb.State, member: str, hosts: Sequence[str]) -> pb.State:
+    def refresh(
+        self, state: pb.State, member: str, hosts: Sequence[str], shared: SharedTrust | None = None
+    ) -> pb.State:
         """Calls `derive_files` for the stored `state`. Returns it with the new records, stored."""
-        if records := self.derive_files(state, member, hosts):
+        if records := self.derive_files(state, member, hosts, shared):
             state = pki.with_records(state, *records)
             self.save(state)
         return state
@@ -172,12 +183,15 @@ class PkiDirectory:
         """
         name = f"{port}-ca.crt"
         if shared is None:
-            shared = b"".join(_SHARED_SECTION.findall(self._read(name)))
+            shared = self._shared_section(port)
         further = _foreign_cas(shared, state, port)
         appended = [each for each in self.appended_cas(state, port) if each not in further]
         trusted = [each.certificate.encode() for each in pki.trusted(state, port)]
         section = (_SHARED_BEGIN, *further, _SHARED_END) if further else ()
         self._write(name, b"".join((*trusted, *section, *appended)))
+
+    def _shared_section(self, port: Port) -> bytes:
+        return b"".join(_SHARED_SECTION.findall(self._read(f"{port}-ca.crt")))
 
     def _write_crl(self, state: pb.State, port: Port) -> None:
         """Writes a port's revocation lists. It keeps the lists that the operator has appended."""

@@ -7,9 +7,9 @@ The model. Each key has a `Record`, and a member admits a certificate of the clu
 for a recorded key, under the recorded name. The records are in `--pki-dir`, and not in the Raft
 log, so that a member without data knows them, and no restore takes one back.
 
-1. A *grant* is a new record or a new CA. A member makes one for a caller, or adopts one from a
-   peer, only after a linearizable read, and only if that peer is a member then. So a member that
-   has missed a removal adopts nothing from the removed machine. CAs are sent under the same rule.
+1. A *grant* is a new record, CA or recovery key. A member makes one for a caller, or adopts one
+   from a peer, only after a linearizable read, and only if that peer is a member then. So a member
+   that has missed a removal adopts nothing from the removed machine. CAs are sent under that rule.
 2. A *revocation* needs no quorum, is adopted from any member, and is never undone. It takes effect
    in memory, before it is stored. No clock deletes a record: only the end of its CA does.
 3. A machine makes and records its own three keys. `rusd join` has the first ones recorded with its
@@ -80,7 +80,9 @@ class Ledger:
 
     def status(self, leaf: x509.Certificate, ca: x509.Certificate, port: Port) -> KeyStatus:
         """Returns what a certificate is worth at a port whose trusted `ca` has verified it."""
-        if not self.is_own(ca):
+        foreign = self.cas.foreign_issuers
+        # Safety: the CA of a standby's source has also signed what the source no longer admits.
+        if not (self.is_own(ca) or (foreign and pki.common_name(leaf.issuer) in foreign)):
             return KeyStatus.ADMITTED
         serial, key, name, expires_at = _describe(leaf)
         record = self.records.get(serial)
@@ -93,6 +95,9 @@ class Ledger:
             is_listed = any(each.serial not in self.unlisted for each in machine)
             return KeyStatus.ADMITTED if is_listed else KeyStatus.UNLISTED
         if record is None or record.kind == pb.Record.MACHINE or record.key not in (b"", key):
+            return KeyStatus.UNRECORDED
+        # Safety: a standby's source must not be able to record a key for this cluster's own CAs.
+        if (record.kind == pb.Record.FOREIGN) == self.is_own(ca):
             return KeyStatus.UNRECORDED
         # Safety: whoever has a user's key and the CAs' keys must get no other name, port or time.
         is_for_port = name == record.user if port == "client" else record.kind == pb.Record.MEMBER
@@ -150,7 +155,7 @@ class Ledger:
         self.cas = cas
         self.version += 1
         self.trust_version += 1
-        self._issuers = pki.issuer_names(cas)
+        self._issuers = [*pki.issuer_names(cas), *cas.foreign_issuers]
         authorities = (*pki.authorities(cas, "client"), *pki.authorities(cas, "peer"))
         self._own_cas = {pki.decode(each.certificate) for each in authorities}
         for record in [x for x in self.records.values() if x.issuer not in self._issuers]:

@@ -1,8 +1,9 @@
 """The CAs of a cluster, and the records of the certificates that they have issued.
 
 Every member has a copy of this `State`. A change only adds a generation or a record, advances or
-retires a generation, or revokes, redeems or places a record, and none is ever undone. So `merge`
-gives the same result in any order, and a member that was down catches up from any other.
+retires a generation, revokes, redeems or places a record, or replaces the recovery key, and none is
+ever undone. So `merge` gives the same result in any order, and a member that was down catches up
+from any other.
 `rusd.pki.ledger` says who may make a change, and what a record is for.
 
 A rotation adds a generation, which signs at once. Its CAs are cross-signed by the previous ones,
@@ -35,6 +36,7 @@ ROOT_USER: Final = "root"
 MAX_NAME_BYTES: Final = 64
 """The longest common name (RFC 5280, appendix A)."""
 CONSOLE_HOLDER_PREFIX: Final = "console of "
+CLIENT_KINDS: Final = pb.Record.USER, pb.Record.FOREIGN
 KUBERNETES_USER: Final = "kube-apiserver"
 SHORT_SERIAL_DIGITS: Final = 12
 """How much of a serial number is shown, and must be given."""
@@ -121,11 +123,18 @@ def merge(one: pb.State, other: pb.State) -> pb.State:
         generations=ordered,
         member_lifetime_s=max(one.member_lifetime_s, other.member_lifetime_s),
         requires_records=one.requires_records or other.requires_records,
+        foreign_issuers=sorted({*one.foreign_issuers, *other.foreign_issuers}),
     )
+    # Safety: the later key wins, or an old copy would bring back one that was replaced.
+    key = max(one.recovery_key, other.recovery_key, key=lambda x: (x.version, x.recipient))
+    if key.version:
+        merged.recovery_key.CopyFrom(key)
     records: dict[str, pb.Record] = {}
     for record in (*one.records, *other.records):
         records[record.serial] = merge_record(records.get(record.serial, pb.Record()), record)
-    issuers = issuer_names(merged)
+    issuers = [*issuer_names(merged), *merged.foreign_issuers]
+    successions = {each.notice: each for each in (*one.successions, *other.successions)}
+    merged.successions.extend(x for _, x in sorted(successions.items()) if x.issuer in issuers)
     merged.records.extend(each for _, each in sorted(records.items()) if each.issuer in issuers)
     return merged
 
@@ -143,11 +152,14 @@ def merge_record(known: pb.Record, other: pb.Record) -> pb.Record:
 
 
 def without_records(state: pb.State) -> pb.State:
-    """Returns a copy of the CAs."""
+    """Returns a copy of all but the records."""
     return pb.State(
         generations=state.generations,
         member_lifetime_s=state.member_lifetime_s,
         requires_records=state.requires_records,
+        recovery_key=state.recovery_key if state.recovery_key.version else None,
+        successions=state.successions,
+        foreign_issuers=state.foreign_issuers,
     )
 
 
@@ -261,7 +273,7 @@ def console_user(record: pb.Record) -> str:
 
 def belongs_to(record: pb.Record, user: str) -> bool:
     """Returns whether a certificate is a user's. A machine's may have the same name."""
-    return (record.kind, record.user) == (pb.Record.USER, user)
+    return record.kind in CLIENT_KINDS and record.user == user
 
 
 def record_of(certificate: x509.Certificate, kind: pb.Record.Kind, holder: str = "") -> pb.Record:

@@ -101,6 +101,7 @@ FEATURE_MIN_LEVELS: Final[Mapping[str, int]] = {
     "field rusdmembership.RejoinResponse.salt": 1,
     "field rusdmembership.ProcessState.has_lost_entries": 1,
     "field rusdmembership.ProcessState.removed": 1,
+    "field rusdmembership.ProbeRequest.notice": 1,
     # Older versions respond to these calls with an error, which proves and allows nothing.
     "call PASSWORD": 1,
     "call LOCKOUT": 1,

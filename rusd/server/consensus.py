@@ -14,6 +14,7 @@ from rusd.membership.member_keys import KeyRecorder, trusted_keys
 from rusd.membership.publish import publish_member_attributes
 from rusd.membership.reconfiguration import MembershipChanger
 from rusd.node.after_entry import AfterEntryPhase
+from rusd.node.credential_hooks import CredentialHooks
 from rusd.node.divergence import report_divergence
 from rusd.node.election_log import ElectionLog
 from rusd.node.entry_applier import EntryApplier
@@ -102,6 +103,7 @@ class Consensus:
         """Called with the ID of a peer that has rejected a connection because this member was
         removed from the cluster.
         """
+        self.credentials = CredentialHooks()
         self.availability: RoleAvailability = PrimaryAvailability(storage.role)
         timeout_s = limits.request_timeout_s
         # The order of these calls matters: components subscribe to events when they are created,

@@ -19,6 +19,7 @@ from rusd.maintenance.diagnostics import Finding
 from rusd.maintenance.revision_times import RevisionTimeIndex
 from rusd.membership.reconfiguration import MembershipChanger
 from rusd.mvcc.store.keyspace import Keyspace
+from rusd.node.credential_hooks import CredentialHooks
 from rusd.node.entry_applier import EntryApplier
 from rusd.node.environment import Environment
 from rusd.node.leadership.policy import LeadershipPolicy
@@ -87,6 +88,7 @@ class Node(Protocol):
     membership_changer: MembershipChanger
     remediation_log: RemediationLog
     settings: ClusterSettings
+    credentials: CredentialHooks
 
     def register_standby(self, availability: RoleAvailability, leases: PrimaryLeases) -> None:
         """Lets the member serve clients while another cluster is the primary."""

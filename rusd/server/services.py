@@ -1,6 +1,7 @@
 """Creates the gRPC services of the client port from a member's components."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -37,12 +38,14 @@ from rusd.config import Config
 from rusd.maintenance.lost_history import describe_lost_history
 from rusd.maintenance.space_quota import configured_space_quota
 from rusd.node.after_entry import AfterEntryPhase
+from rusd.node.errors import DivergedError
 from rusd.node.read_barrier import ReadScope
 from rusd.pb.overview_pb2 import Report
 from rusd.raft.message import Divergence
 from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import standard_logger
 from rusd.runtime.memory_plan import plan_memory, replan_memory
+from rusd.runtime.tasks import BackgroundTasks
 from rusd.server.consensus import Consensus
 from rusd.server.member import Member
 from rusd.server.root_password import enable_auth
@@ -101,6 +104,9 @@ class Services:
         self.settings = consensus.settings
         self.settings.follow(self._apply_settings)
         self._replica.on_divergence.append(self._on_divergence)
+        self._tasks = BackgroundTasks()
+        self._was_standby = storage.role.is_standby
+        storage.role.on_change.append(self._protect_after_promotion)
         self.rpcs = {rpc.path: rpc for rpc in self._core_rpcs(storage, consensus)}
         """All RPCs by path: etcd's, the gRPC health service's, rusd's own and the extensions'."""
         for extension in member.extensions:
@@ -207,7 +213,7 @@ class Services:
         )
         backup_threads = self._member.environment.create_executor(MAX_OPEN_BACKUPS, "backup")
         self.snapshot = SnapshotService(
-            BackupProducer(storage.engine, backup_threads),
+            BackupProducer(storage.engine, backup_threads, consensus.credentials),
             # Unlike a read of keys, this scope works on a fenced cluster, which is being migrated.
             partial(consensus.read_barrier.confirm, ReadScope.METADATA),
             Path(self._config.data_dir, "member", "last-backup"),
@@ -315,6 +321,23 @@ class Services:
             return
         self._admission.require_auth(required=False)
 
+    def _protect_after_promotion(self) -> None:
+        """Enables auth in a former standby whose source had none, before it admits another call."""
+        storage = self._member.storage
+        self._was_standby |= storage.role.is_standby
+        if not (self._was_standby and storage.role.is_writable):
+            return
+        self._was_standby = False
+
+        async def protect() -> None:
+            with suppress(DivergedError):
+                await enable_auth(self._member, self.password_hasher, "", self._log)
+                self._admission.require_auth(required=False)
+
+        if self._config.pki_dir and not storage.auth_store.enabled:
+            self._admission.require_auth(required=True)
+            self._tasks.start(protect())
+
     def follow_memory_limit(self) -> None:
         """Resizes the memory pool and the value cache if the cgroups' limits have changed."""
         try:
@@ -347,6 +370,8 @@ class Services:
     async def stop(self) -> None:
         """Ends all streams, so that their clients reconnect to another member or retry later."""
         self._health.stop()
+        for task in self._tasks:
+            task.cancel()
         self._admission.stop()
         for extension in self._member.extensions:
             extension.end_calls()

@@ -17,7 +17,11 @@ from typing import Any
 
 import pytest
 
+from rusd.backup.reader import BackupReader
 from rusd.pb import rpc_pb2 as rpc
+from rusd.pki.authority import CertificateAuthority
+from rusd.pki.recovery_key import SecretKey
+from tests.support.cluster.setup import machines
 from tests.support.compat.backup_versions import call_ok, restore_backup, start_without_health_check
 from tests.support.compat.client import CompatClient
 from tests.support.compat.store_dump import latest_hash_kv, read_content
@@ -239,3 +243,31 @@ def test_restore_of_etcd_db_file_needs_skip_hash_check(
         "restore", copy, "--skip-hash-check", "--data-dir", ours.data_dir, code=1
     )
     assert "not empty" in again.stderr
+
+
+@pytest.mark.extensions
+def test_init_takes_an_etcd_snapshot_and_etcdutl_reads_a_sealed_one(
+    make_member: MakeMember, tools: SnapshotTools, tmp_path: Path
+) -> None:
+    etcd = make_member("etcd").start()
+    for words in ("user add shop --no-password", "role add root", "user grant-role shop root"):
+        tools.etcdctl(etcd, *words.split())
+    tools.etcdctl(etcd, "put", "greeting", "hello")
+    tools.etcdctl(etcd, "snapshot", "save", tmp_path / "etcd.db")
+    authority = CertificateAuthority.create("etcd's CA")
+    ca_file, _ = authority.credential.write(tmp_path, "ca")
+    cert, key = authority.issue("shop", server=False).write(tmp_path, "shop")
+    with machines(tmp_path, 2) as (m1, m2):
+        m1.init(f"--from={tmp_path}/etcd.db", f"--client-ca={ca_file}", "--bump-revision=0")
+        assert "Authentication was off" in m1.log.read_text()
+        files = f"--cacert={m1.pki}/client-ca.crt", f"--cert={cert}", f"--key={key}"
+        etcdctl = partial(run_command, tools.etcd_dir / "etcdctl", *files, "--command-timeout=1m")
+        found = etcdctl(f"--endpoints={m1.url}", "get", "greeting", "-w=json")
+        assert json.loads(found.stdout)["header"]["revision"] == 2
+        m2.join(m1.invite())
+        assert ca_file.read_text() in (m2.pki / "client-ca.crt").read_text()
+        etcdctl(f"--endpoints={m1.url}", "snapshot", "save", tmp_path / "sealed.db")
+    with BackupReader(tmp_path / "sealed.db") as sealed:
+        assert SecretKey.read_all(m1.pki / "recovery.key")[0].unseal(sealed.seal())
+    tools.etcdutl("snapshot", "status", tmp_path / "sealed.db")
+    tools.etcdutl("snapshot", "restore", tmp_path / "sealed.db", f"--data-dir={tmp_path}/restored")

@@ -325,6 +325,7 @@ class SimulatedNetwork:
         method: int,
         body: bytes,
         timeout: float,
+        dials_revoked: bool = False,
         **_: Any,
     ) -> bytes:
         """Performs a peer RPC for a member that has no ID yet, as `rusd.peers.bootstrap_client`
@@ -335,7 +336,7 @@ class SimulatedNetwork:
             if member in self.members and url not in self.undialable_urls:
                 if self.can_reach(machine, self.members[member].machine):
                     status = self.key_status(machine, self.members[member].machine)
-                    if status not in (KeyStatus.ADMITTED, KeyStatus.UNLISTED):
+                    if status not in (KeyStatus.ADMITTED, KeyStatus.UNLISTED) and not dials_revoked:
                         raise PeerUnreachableError(f"{url}: {status.value}")
                     dial_s = 2 * _DIAL_ROUND_TRIPS * self._delay_to_member_s(machine, member)
                     if dial_s:

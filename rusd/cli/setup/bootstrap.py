@@ -2,7 +2,7 @@
 
 import secrets
 from collections.abc import Mapping
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from rusd.cli.ctl.errors import CommandError
 from rusd.cli.setup.machine import Machine, Place, Request, context_name
@@ -10,15 +10,28 @@ from rusd.client.contexts import context_names
 from rusd.pb.machine_pb2 import MachineRecord
 from rusd.pb.rpc_pb2 import Member
 from rusd.pki import state as pki
+from rusd.pki.directory import RECOVERY_KEY_FILE, SharedTrust
 from rusd.pki.next_steps import next_steps
+from rusd.runtime.files import exists
+
+if TYPE_CHECKING:
+    from rusd.cli.setup.restoring import Source
 
 DEFAULT_PORTS: Final = 2379, 2380
 _MIN_MEMBER_LIFETIME_S: Final = 5
 _YEAR_S: Final = 365 * pki.DAY_S
 
 
-def init_machine(machine: Machine, request: Request, cert_lifetime_s: int | None = None) -> None:
-    """Creates a cluster unless the machine has one, and starts its member."""
+def init_machine(
+    machine: Machine,
+    request: Request,
+    cert_lifetime_s: int | None = None,
+    source: "Source | None" = None,
+    client_cas: bytes = b"",
+) -> None:
+    """Creates a cluster unless the machine has one, and starts its member. It has the data of
+    `source`, and also admits the clients of the CAs `client_cas`.
+    """
     if cert_lifetime_s is not None and cert_lifetime_s < _MIN_MEMBER_LIFETIME_S:
         raise CommandError(f"--cert-lifetime must be at least {_MIN_MEMBER_LIFETIME_S}s")
     with machine.locked():
@@ -31,11 +44,25 @@ def init_machine(machine: Machine, request: Request, cert_lifetime_s: int | None
                     "this machine has joined a cluster, and nothing was changed. To create another "
                     f"one here, run {machine.suggest('leave')} and {machine.suggest('reset')} first"
                 )
+            # Safety: the operator would take this cluster's data for that of the backup.
+            if source is not None and source.digest != record.restored_from:
+                raise CommandError(
+                    "this machine already has a cluster, and nothing was changed. To take that "
+                    f"back to a backup, run {machine.suggest('recover')}. To start over, run "
+                    f"{machine.suggest('reset')} first"
+                )
+            if client_cas and client_cas not in machine.pki.shared_cas():
+                raise CommandError("the cluster exists: use `rusd config set client-ca`")
             if cert_lifetime_s not in (None, machine.pki.load().member_lifetime_s):
                 raise CommandError("the cluster exists, and its --cert-lifetime cannot change")
             check_repetition(machine, request)
             restore_context(machine)
             machine.host.echo(f"This machine is already set up, in {machine.config_file}.")
+        elif record.restored_from and not record.own.ID:
+            # Safety: the stored CAs may be a backup's, whose clients would trust an empty cluster.
+            if source is None:
+                raise CommandError("`rusd init --from` was interrupted here: repeat that command")
+            _create_cluster(machine, request, cert_lifetime_s, source, client_cas)
         # Safety: these CAs belong to a cluster that has run, whose clients would trust a new one.
         elif record.state == MachineRecord.MEMBER or record.others:
             raise CommandError(
@@ -43,11 +70,25 @@ def init_machine(machine: Machine, request: Request, cert_lifetime_s: int | None
                 f"To be its member, run `rusd join`. To start over, run {machine.suggest('reset')}"
             )
         else:
-            _create_cluster(machine, request, cert_lifetime_s or _YEAR_S)
+            _create_cluster(machine, request, cert_lifetime_s, source, client_cas)
     start_member(machine)
 
 
-def _create_cluster(machine: Machine, request: Request, lifetime_s: int) -> None:
+def _create_cluster(
+    machine: Machine,
+    request: Request,
+    lifetime_s: int | None,
+    source: "Source | None",
+    client_cas: bytes,
+) -> None:
+    # Imported here because a Python that only runs the client commands lacks the age library.
+    from rusd.pki.recovery_key import (
+        RECOVERY_KEY_PURPOSE,
+        WHERE_TO_KEEP,
+        SecretKey,
+        with_recovery_key,
+    )
+
     if request.address is None:
         raise CommandError(
             "--address is required: the IP address or host name at which the other machines reach "
@@ -63,23 +104,56 @@ def _create_cluster(machine: Machine, request: Request, lifetime_s: int) -> None
         "auto-compaction-retention": "1h",
         **request.flags,
     }
+    url = settings["advertise-client-urls"]
+    if source is None:
+        _check_empty_start(machine, settings)
+        state = machine.stored_state()
+        own = Member(clientURLs=[url])
+        machine.write_record(MachineRecord(state=MachineRecord.JOINING, own=own))
+    elif "standby-of" in settings:
+        raise CommandError("a standby copies its source: give --from or --standby-of, but not both")
+    else:
+        # Imported here because it loads much of the server.
+        from rusd.cli.setup.restoring import restore_machine
+
+        state = restore_machine(machine, source, settings, request.flags)
+        # An interrupted command may have left the files of other CAs, which would stay trusted.
+        for path in filter(exists, machine.pki.own_files()):
+            host.before_change(path)
+            path.unlink()
+    has_previous_key = source is not None and state is not None
+    key_file = machine.pki.path / RECOVERY_KEY_FILE
+    # The operator may have copied the key that an interrupted command has left.
+    key = SecretKey.read_all(key_file)[0] if exists(key_file) else SecretKey.generate()
+    state = state or pki.create_state(_YEAR_S, host.time())
+    if state.recovery_key.recipient != key.public().recipient:
+        state = with_recovery_key(state, key)
+    state.member_lifetime_s = lifetime_s or state.member_lifetime_s
+    shared = SharedTrust(request.hosts, client_cas)
+    machine.write_certificates(state, settings["name"], (request.address,), shared)
+    host.before_change(key_file)
+    key.write(key_file, RECOVERY_KEY_PURPOSE)
+    host.echo(f"Created a cluster with mutual TLS and authentication: {settings['name']} at {url}")
+    report_files(machine, settings)
+    host.echo(f"  recovery key   {key_file}")
+    host.echo(
+        "Move the recovery key away now. With it, a backup also brings back the certificates. "
+        f"{WHERE_TO_KEEP}." + " The previous key opens only the earlier backups." * has_previous_key
+    )
+    machine.write_context(state, [url])
+    machine.write_config(settings)
+
+
+def _check_empty_start(machine: Machine, settings: Mapping[str, str]) -> None:
     config = machine.check_new(settings)
     # Safety: a reinstalled machine would serve a second, empty cluster beside its own.
-    if dialer := host.find_dialer(config.listen_peer_urls):
+    if dialer := machine.host.find_dialer(config.listen_peer_urls):
         raise CommandError(
             f"an existing cluster has a member at {settings['initial-advertise-peer-urls']}, which "
             f"{dialer} keeps dialing, and nothing was changed. To be that member again, run `rusd "
             "invite` on one of the cluster's machines, and `rusd join` here. To create another "
             "cluster, run `rusd ctl member remove` there first"
         )
-    url = settings["advertise-client-urls"]
-    state = machine.stored_state() or pki.create_state(lifetime_s, host.time())
-    machine.write_record(MachineRecord(state=MachineRecord.JOINING, own=Member(clientURLs=[url])))
-    machine.write_certificates(state, settings["name"], (request.address, *request.hosts))
-    host.echo(f"Created a cluster with mutual TLS and authentication: {settings['name']} at {url}")
-    report_files(machine, settings)
-    machine.write_context(state, [url])
-    machine.write_config(settings)
 
 
 def refuse_if_retired(machine: Machine, record: MachineRecord) -> None:

@@ -58,6 +58,7 @@ _KINDS: Final = {
     pb.Record.MACHINE: "commands on {}",
     pb.Record.INVITATION: "token",
     pb.Record.MEMBER: "member {}",
+    pb.Record.FOREIGN: "client of the source",
 }
 _PORTS: Final = {"server": "client port of {}", "peer": "peer port of {}"}
 
@@ -349,7 +350,9 @@ def list_certificates(session: CommandSession, args: tuple[str, ...]) -> None:
     for record in sorted(
         response.records, key=lambda each: (each.kind, each.user, each.expires_at)
     ):
-        status = "valid" if record.issuer == response.issuers[-1] else "valid, from the previous CA"
+        status = (
+            "valid, from the previous CA" if record.issuer in response.issuers[:-1] else "valid"
+        )
         status = "no member" if record.serial in response.unlisted else status
         status = "used" if record.redeemed_by else "revoked" if record.is_revoked else status
         user = "" if record.kind == pb.Record.INVITATION else record.user
@@ -431,6 +434,38 @@ def rotate_ca(session: CommandSession, args: tuple[str, ...], wait: float) -> No
     _echo("The rotation is complete: all members use the new CAs, and trust no previous one.")
 
 
+@command("recovery-key", "FILE")
+def recovery_key(session: CommandSession, args: tuple[str, ...]) -> None:
+    """Replace the recovery key, or create the first one.
+
+    It writes the new key to FILE. From then on, snapshots and the archive have the CAs sealed to
+    that key, for `rusd init --from`. Earlier snapshots still need the previous key.
+    """
+    # Imported here because a Python that only runs the client commands lacks the age library.
+    from rusd.pki.recovery_key import RECOVERY_KEY_PURPOSE, WHERE_TO_KEEP, SecretKey
+
+    path = Path(_one_argument(args, "file"))
+    # Safety: the earlier snapshots need the key that would be overwritten.
+    if exists(path):
+        raise CommandError(f"{path} already exists: choose another name")
+    methods.call(session, methods.LIST, pb.ListRequest())
+    key = SecretKey.generate()
+    # The file comes first, so that the cluster never seals to a key that nobody has.
+    key.write(path, RECOVERY_KEY_PURPOSE)
+    try:
+        methods.call(session, methods.SET_RECOVERY_KEY, key.public())
+    except CtlRequestError as error:
+        if error.code in ("PERMISSION_DENIED", "FAILED_PRECONDITION"):
+            path.unlink()
+            raise
+        raise CommandError(
+            f"{error}. The key in {path} may be in force: keep it, and repeat this command with "
+            "another file"
+        ) from None
+    _echo(f"The recovery key is now {path}. {WHERE_TO_KEEP}.")
+    _echo("Earlier snapshots are not sealed to it, so take a new one.")
+
+
 cert = group(
     "cert",
     "Issue and revoke certificates, and rotate the CA.",
@@ -441,4 +476,5 @@ cert = group(
     list_certificates,
     revoke,
     rotate_ca,
+    recovery_key,
 )

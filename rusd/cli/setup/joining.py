@@ -24,9 +24,10 @@ from rusd.pb.machine_pb2 import MachineRecord
 from rusd.pb.rpc_pb2 import Member
 from rusd.pki import state as pki
 from rusd.pki.authority import Credential
-from rusd.pki.directory import STATE_FILE
+from rusd.pki.directory import STANDBY_FILES, STATE_FILE
 from rusd.pki.state import PkiError, key_digest
 from rusd.pki.token import Token
+from rusd.runtime.files import replace_owned_file
 
 _ATTEMPT_BYTES: Final = 16
 _JOIN_TIMEOUT_S: Final = 4 * CALL_TIMEOUT_S
@@ -45,6 +46,8 @@ def join_machine(
 
     `replaces` names a lost member, and `is_sure` confirms its removal.
     """
+    if "standby-of" in request.flags:
+        raise CommandError("--standby-of is for `rusd init`; a further machine inherits it")
     with machine.locked():
         record = machine.record()
         bootstrap.refuse_if_retired(machine, record)
@@ -90,7 +93,7 @@ def _join_first_time(
             if is_first and record.state == MachineRecord.NEW:
                 (machine.pki.path / MACHINE_FILE).unlink()
             raise
-    settings = {"name": joined.name, **settings}
+    settings = {"name": joined.name, **_inherit_standby(machine, joined, settings), **settings}
     record.state = MachineRecord.JOINING
     state = _store(machine, record, stored, joined, settings, request.hosts)
     _record_keys(machine, record, token, anchor, call, is_supported=joined.is_admitted)
@@ -155,7 +158,7 @@ def _return(machine: Machine, record: MachineRecord, token: Token, request: Requ
         machine.host.echo(f"This machine has already joined, with {machine.config_file}.")
         return
     machine.supervisor.stop(settings)
-    settings = {"name": joined.name, **settings}
+    settings = {"name": joined.name, **_inherit_standby(machine, joined, settings), **settings}
     record.own.ID = joined.lost.ID
     state = _store(machine, record, stored, joined, settings, request.hosts)
     _record_keys(machine, record, token, anchor, call, is_supported=joined.is_admitted)
@@ -163,6 +166,22 @@ def _return(machine: Machine, record: MachineRecord, token: Token, request: Requ
     machine.write_context(state, settings["advertise-client-urls"].split(",")[:1])
     if not machine.is_set_up:
         machine.write_config(settings)
+
+
+def _inherit_standby(
+    machine: Machine, joined: pb.JoinResponse, settings: Mapping[str, str]
+) -> dict[str, str]:
+    """Stores the inviting member's login for a standby's source, and returns its flags."""
+    flags = {}
+    for name, value in sorted(joined.standby_flags.items()):
+        path = machine.pki.path / name
+        if name not in STANDBY_FILES:
+            flags[name] = value.decode()
+        elif settings.get(name, str(path)) == str(path):
+            machine.host.before_change(path)
+            replace_owned_file(path, value)
+            flags[name] = str(path)
+    return flags
 
 
 def _cluster_of_data(machine: Machine, settings: Mapping[str, str]) -> int:

@@ -32,11 +32,11 @@ from rusd.extensions import EXTENSIONS
 from rusd.pb import pki_pb2 as pb
 from rusd.pb.machine_pb2 import MachineRecord
 from rusd.pki import state as pki
-from rusd.pki.directory import STATE_FILE, PkiDirectory
+from rusd.pki.directory import STATE_FILE, PkiDirectory, SharedTrust
 from rusd.runtime.files import atomic_output_file, exists, list_directory
 from rusd.runtime.prog_name import program_name
 from rusd.runtime.shell import format_command
-from rusd.storage.datadir import make_directory
+from rusd.storage.datadir import RECOVERY_DIR, make_directory
 from rusd.tls.config import validate_tls_flags
 from rusd.wire.address import join_host_port
 
@@ -48,7 +48,6 @@ _RESERVED_FLAGS: Final = (
     *("config-file", "join", "initial-cluster", "initial-cluster-state", "initial-cluster-token"),
     *("advertise-client-urls", "initial-advertise-peer-urls", "discovery-srv", "discovery-token"),
     *("auto-tls", "peer-auto-tls", "peer-client-cert-file", "force-new-cluster", "tls-max-version"),
-    "standby-of",
 )
 """The server flags that would conflict with the generated ones, besides those of the PKI."""
 
@@ -176,12 +175,14 @@ class Machine:
         """Returns the CAs that an earlier command has stored, if any."""
         return self.pki.load() if exists(self.pki.path / STATE_FILE) else None
 
-    def write_certificates(self, state: pb.State, name: str, hosts: Sequence[str]) -> None:
+    def write_certificates(
+        self, state: pb.State, name: str, hosts: Sequence[str], shared: SharedTrust | None = None
+    ) -> None:
         """Stores the CAs, and issues the certificates of the member `name`."""
         self.host.before_change(self.pki.path / STATE_FILE)
         self.pki.save(state)
         self.host.before_change(self.pki.path)
-        self.pki.refresh(state, name, hosts)
+        self.pki.refresh(state, name, hosts, shared)
 
     def stored_settings(self) -> dict[str, str]:
         """Returns the flags in the configuration file. Fails unless `init` or `join` wrote it."""
@@ -243,11 +244,14 @@ class Machine:
             raise self.foreign_files_error(foreign)
         return config
 
-    def check_new(self, settings: Mapping[str, str]) -> Config:
-        """Like `check_settings`, for a new member, which needs empty directories and its ports."""
+    def check_new(self, settings: Mapping[str, str], *, may_have_data: bool = False) -> Config:
+        """Like `check_settings`, for a new member, which needs its ports, and empty directories
+        unless an interrupted restore `may_have_data` there.
+        """
         config = self.check_settings(settings)
         for directory in map(Path, filter(None, (config.data_dir, config.wal_dir))):
-            if any(each.name != "lost+found" for each in list_directory(directory)):
+            names = {each.name for each in list_directory(directory)}
+            if names - {"lost+found", RECOVERY_DIR} and not may_have_data:
                 raise self.foreign_files_error(directory)
         # Safety: these would be the keys of an operator's own PKI.
         if not exists(self.pki.path / STATE_FILE) and list_directory(self.pki.path, "*.key"):

@@ -124,6 +124,9 @@ themselves. To grow it to three members:
     rusd join TOKEN --address 10.0.0.12   # on that machine
     rusd status
 
+After the loss of all machines, add --from and --recovery-key-file. For a standby of another
+cluster, add --standby-of and the other --standby-* flags, which `rusd join` inherits.
+
 {_FILES_HELP}""",
 )
 @click.option(
@@ -140,6 +143,31 @@ themselves. To grow it to three members:
     help="The lifetime of the members' certificates, which they renew after half of it.  "
     "[default: 365d]",
 )
+@click.option(
+    "--client-ca",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="Also admit the clients of the CAs in this file, such as those of an etcd cluster.",
+)
+@click.option(
+    "--from",
+    "backup",
+    metavar="BACKUP",
+    help="Start with the data of a snapshot of rusd or etcd, or of an archive's URL.",
+)
+@click.option(
+    "--recovery-key-file",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="With --from, also restore the CAs, so that the clients' files keep working.",
+)
+@click.option("--at", metavar="TIME", help=f"With an archive, the point: {TIME_SPEC_HELP}.")
+@click.option("--timeline", default="", metavar="NAME", help="With an archive, its timeline.")
+@click.option(
+    "--bump-revision",
+    type=click.IntRange(0, 2**60),
+    metavar="N",
+    help="With --from, add only N to the revision; 0 suits an etcd that has stopped before its "
+    "snapshot.  [default: above all that clients have seen]",
+)
 def init(
     args: tuple[str, ...],
     address: str | None,
@@ -149,11 +177,39 @@ def init(
     client_port: int | None,
     peer_port: int | None,
     cert_lifetime: int | None,
+    client_ca: Path | None,
+    backup: str | None,
+    recovery_key_file: Path | None,
+    at: str | None,
+    timeline: str,
+    bump_revision: int | None,
 ) -> None:
     machine = Machine.locate(directory)
     with _reporting_errors():
         flags = machine.parse_flags(args) | ({"name": name} if name else {})
-        init_machine(machine, Request(address, client_port, peer_port, hosts, flags), cert_lifetime)
+        source = None
+        if backup is not None:
+            from rusd.cli.setup.restoring import Source
+
+            source = Source(backup, recovery_key_file, at, timeline, bump_revision)
+        elif recovery_key_file or at or timeline or bump_revision is not None:
+            raise CommandError(
+                "--recovery-key-file, --at, --timeline and --bump-revision need --from"
+            )
+        request = Request(address, client_port, peer_port, hosts, flags)
+        client_cas = _read_client_cas(client_ca) if client_ca else b""
+        init_machine(machine, request, cert_lifetime, source, client_cas)
+
+
+def _read_client_cas(path: Path) -> bytes:
+    from rusd.maintenance.setting_table import SETTINGS
+
+    try:
+        return (
+            SETTINGS["client-ca"].normalize(path.read_text("utf-8-sig", "replace") or " ").encode()
+        )
+    except ValueError as error:
+        raise CommandError(f"--client-ca: {path}: {error}") from None
 
 
 @command(

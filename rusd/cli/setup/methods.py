@@ -20,6 +20,9 @@ JOIN: Final = _method("Join", pb.JoinRequest, pb.JoinResponse)
 LIST: Final = _method("List", pb.ListRequest, pb.ListResponse, repeatable=True)
 REVOKE: Final = _method("Revoke", pb.RevokeRequest, pb.RevokeResponse, repeatable=True)
 ROTATE: Final = _method("Rotate", pb.RotateRequest, pb.RotateResponse, repeatable=True)
+SET_RECOVERY_KEY: Final = _method(
+    "SetRecoveryKey", pb.RecoveryKey, pb.SetRecoveryKeyResponse, repeatable=True
+)
 CALL_TIMEOUT_S: Final = 15.0
 """A call may wait several times for a member that has stalled."""
 _MAX_LIFETIME_S: Final = 3650 * 86400

@@ -16,7 +16,7 @@ machine without data, and the command is then repeated.
 
 import os
 import shutil
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final
@@ -42,7 +42,7 @@ from rusd.config import Config
 from rusd.membership.probe import sorted_peer_urls
 from rusd.membership.resolution import write_pending_resolution
 from rusd.node.environment import REAL_ENVIRONMENT
-from rusd.node.identity import initial_membership
+from rusd.node.identity import MemberIdentity, initial_membership
 from rusd.pb.archive_pb2 import Position
 from rusd.pb.membership_pb2 import Resolution, Superseded
 from rusd.raft.quorum import is_majority
@@ -100,7 +100,7 @@ def _recover(
     situation = Situation.find(machine, settings)
     refuse_outsider(machine, situation)
     config = situation.config
-    staged = opened.enter_context(_staging(machine, config))
+    staged = opened.enter_context(staging(machine, config))
     end, archive_problem = _find_archive_end(situation.archive)
     wants_newest = file is None and at is None
     if wants_newest and situation.survey.members is not None:
@@ -145,7 +145,7 @@ def _recover(
     if config.read_replica:
         text = with_flags(machine.config_file.read_text("utf-8-sig"), {"read-replica": "false"})
         machine.write_config_text(text.encode())
-    _commit(machine, config, staged, has_data=backup is not None)
+    commit(machine, config, staged, has_data=backup is not None)
     return "Recovered. The other machines rejoin automatically, which `rusd status` shows."
 
 
@@ -182,7 +182,7 @@ def _explain_quorum(situation: Situation) -> str:
 
 
 @contextmanager
-def _staging(machine: Machine, config: Config) -> Iterator[StagedRestore]:
+def staging(machine: Machine, config: Config) -> Iterator[StagedRestore]:
     """Yields empty directories on the member's disks, which no member reads."""
     directories = [Path(each, RECOVERY_DIR) for each in (config.data_dir, config.wal_dir) if each]
     try:
@@ -210,20 +210,36 @@ def _prepare(situation: Situation, backup: Backup | None, staged: StagedRestore)
     # The settings describe the present machines and the present archive, so they do not go back.
     settings = situation.stored.settings or dict(backup.reader.setting_rows())
     rows = [*membership.rows(), *settings.items()]
+    restore_backup(backup, identity, staged, RevisionBump.from_flag(None), rows)
+
+
+def restore_backup(
+    backup: Backup,
+    identity: MemberIdentity,
+    staged: StagedRestore,
+    bump: RevisionBump,
+    rows: Sequence[tuple[bytes, bytes | None]],
+) -> None:
+    """Calls `restore_staged`, shows its progress, and checks its result. Raises OSError."""
     with progress_bar("Restoring", backup.reader.size) as advance:
-        restore_staged(backup.reader, identity, staged, RevisionBump.from_flag(None), advance, rows)
+        restore_staged(backup.reader, identity, staged, bump, advance, rows)
     if mismatch := backup.find_mismatch(staged.directory):
         raise OSError(mismatch)
+
+
+def refuse_wrong_clock(now: float, backup: Backup | None) -> None:
+    """Fails if a clock that shows `now` must not choose the next revision."""
+    if problem := clock_problem(
+        now, REAL_ENVIRONMENT.release_time, backup.saved_at if backup else 0
+    ):
+        raise CommandError(f"{problem}. Nothing was changed: set the clock")
 
 
 def _decide(
     situation: Situation, backup: Backup | None, end: Position | None, now: float
 ) -> Resolution:
     """Returns the decision, which is dated after everything that the members are known to have."""
-    if problem := clock_problem(
-        now, REAL_ENVIRONMENT.release_time, backup.saved_at if backup else 0
-    ):
-        raise CommandError(f"{problem}. Nothing was changed: set the clock")
+    refuse_wrong_clock(now, backup)
     states = (situation.own, situation.stored.state, *situation.others)
     seconds = max(now, *(each.last_write_time for each in states))
     time_us = max(int(seconds * _MICROSECONDS_PER_S), situation.latest_recovery_us + 1)
@@ -250,7 +266,7 @@ def _decide(
     )
 
 
-def _commit(machine: Machine, config: Config, staged: StagedRestore, *, has_data: bool) -> None:
+def commit(machine: Machine, config: Config, staged: StagedRestore, *, has_data: bool) -> None:
     """Moves the decision into the stopped member's directory, with the restored data if any."""
     data_dir = Path(config.data_dir)
     adopt_pending_restore(data_dir)

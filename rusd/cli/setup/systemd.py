@@ -112,6 +112,10 @@ def install_and_start(settings: Mapping[str, str]) -> bool:
         # The files of a running member come and go, which would fail a change of their owner.
         if not (is_running and each.use is PathUse.DATA and exists(each.path)):
             _grant(each, user, is_new_cluster=is_new_cluster)
+    # systemd leaves the content of a directory alone that the user already owns, and root may have
+    # restored data into it.
+    if not is_running and exists(member := DATA_DIR / "member") and not member.stat().st_uid:
+        transfer_tree(DATA_DIR, (user.pw_uid, user.pw_gid))
     has_changed = _write_files(paths, environment)
     _run("systemctl", "daemon-reload")
     _run("systemctl", "enable", "rusd")

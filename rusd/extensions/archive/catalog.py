@@ -10,6 +10,7 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import Executor, Future
 from dataclasses import dataclass, field
 from itertools import islice
+from math import inf
 from typing import Final
 
 from rusd.extensions.archive.codec import Keyring
@@ -385,6 +386,14 @@ class Catalog:
 
         candidates = self.candidate_timelines()
         return [each for each in candidates if each.name != own.name and not is_left_behind(each)]
+
+    def last_timeline(self) -> str:
+        """Returns the name of the newest candidate if it has no rival, and otherwise ""."""
+        last = max(self.candidate_timelines(), key=lambda each: each.name)
+        if (header := last.header) is None:
+            return ""
+        own = Timeline(name=last.name, incarnation=header.incarnation, parent=header.parent)
+        return "" if self.rival_timelines(own, inf) else last.name
 
     def choose_timeline(self, name: str = "") -> StoredTimeline:
         """Returns the timeline to restore from: the one called `name`, or by default the only one

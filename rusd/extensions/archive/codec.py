@@ -116,12 +116,12 @@ class Keyring:
             raise ArchiveKeyError(
                 f"{path} has a secret age key only in a comment, on line"
                 f" {min(commented_out.values())}. To read an archive that was encrypted with it,"
-                " restore that line by removing its #. Create a new key with `age-keygen`"
+                " restore that line by removing its #. Create a new key with `rusd archive keygen`"
             )
         if not keys:
             raise ArchiveKeyError(
                 f"{path} contains no secret age key, and a public key cannot authenticate the "
-                "archive. Create a key with `age-keygen -o FILE`"
+                "archive. Create a key with `rusd archive keygen FILE`"
             )
         return cls(keys, commented_out=commented_out)
 

@@ -15,6 +15,7 @@ from rusd.extensions.archive.limits import ArchiveLimits
 from rusd.extensions.archive.objectstore.interface import ObjectStore, StoreError
 from rusd.maintenance.cluster_settings import ClusterSettings
 from rusd.mvcc.store.keyspace import Keyspace
+from rusd.node.credential_hooks import CredentialHooks
 from rusd.node.environment import Environment
 from rusd.node.linearizable_read import ReadIndexBatcher
 from rusd.node.proposal import ProposalWaiter
@@ -69,6 +70,7 @@ class ArchiveContext:
     timeline.
     """
     cluster_settings: ClusterSettings
+    credentials: CredentialHooks
     feature_level: FeatureLevel
     engine: Engine
     peers: PeerTransport

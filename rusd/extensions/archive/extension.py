@@ -73,6 +73,7 @@ class ArchiveExtension(Extension):
             role=state.role,
             replicated_state=state.archive,
             cluster_settings=node.settings,
+            credentials=node.credentials,
             feature_level=state.feature_level,
             alarms=state.alarms,
             engine=state.engine,

@@ -17,6 +17,7 @@ from rusd.extensions.archive.check import ChainChecker
 from rusd.extensions.archive.errors import ArchiveError
 from rusd.extensions.archive.layout import TimelineListing
 from rusd.extensions.archive.limits import ARCHIVE_LIMITS
+from rusd.extensions.archive.seals import list_seals
 from rusd.pb.archive_pb2 import Header
 
 _MAX_CLOCK_ERROR_S: Final = 60.0
@@ -129,3 +130,5 @@ def delete_timeline(catalog: Catalog, timeline: StoredTimeline) -> None:
     listing = timeline.listing
     for objects in (listing.manifests, listing.base_data, listing.segments):
         catalog.store.delete([each.info.name for each in objects])
+    if seals := list_seals(catalog.store, timeline.name):
+        catalog.store.delete(seals)

@@ -3,6 +3,7 @@
     TIMELINE/changes/v2-LAST-FIRST.segments     the segments FIRST to LAST, concatenated
     TIMELINE/bases/v2-LAST-FIRST.db.zst[.age]   a base backup that needs the segments FIRST to LAST
     TIMELINE/bases/v2-LAST-FIRST.manifest       its header, written last
+    TIMELINE/seals/NUMBER.age                   the CAs of a cluster from `rusd init` (`seals.py`)
 
 `v2` is the format version. LAST comes first, so that a listing can skip what ends before a segment.
 A new segment's name depends only on its sequence number, so two writers collide on it. Names are

@@ -1,15 +1,15 @@
 """Runs the leader's archiving tasks, from when it takes over the archive until it stops writing.
 
-Six tasks run beside the uploads. They batch changes into segments, check the uploaded objects,
-scrub a large base backup, take base backups, apply retention, and hash the state. A failure to
-create a segment, or a conflict with another writer, ends them all. The next `ArchiveSession` then
-starts from what the object store has.
+Seven tasks run beside the uploads. They batch changes into segments, check the uploaded objects,
+scrub a large base backup, take base backups, apply retention, hash the state, and store the sealed
+CAs. A failure to create a segment, or a conflict with another writer, ends them all. The next
+`ArchiveSession` then starts from what the object store has.
 """
 
 import asyncio
 import shutil
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
 from math import inf
@@ -32,6 +32,7 @@ from rusd.extensions.archive.errors import ArchiveError, ConflictError, ListingL
 from rusd.extensions.archive.layout import TimelineListing, list_base_backups
 from rusd.extensions.archive.objectstore.interface import ObjectInfo, ObjectStore, StoreError
 from rusd.extensions.archive.retention import expired_objects, merge_segments
+from rusd.extensions.archive.seals import add_seal, list_seals
 from rusd.extensions.archive.spool import UploadSpool
 from rusd.extensions.archive.status import ArchiveStatus
 from rusd.extensions.archive.takeover import (
@@ -55,6 +56,8 @@ _MIN_STABLE_CLOCK_S: Final = 600.0
 unless the retention period is shorter. A clock that jumps ahead would make recent backups look
 expired.
 """
+_PAUSE_PER_SEALING_S: Final = 10.0
+"""The pause after storing a seal, as a multiple of the time that the sealing took."""
 _POLL_INTERVAL_S: Final = 0.05
 _MAX_DIGEST_INTERVAL_S = 3600.0
 _DIGEST_DUTY_CYCLE: Final = 0.002
@@ -111,6 +114,8 @@ class ArchiveSession:
         """
         self._first_segment_queued = asyncio.Event()
         self._base_backup_requested = asyncio.Event()
+        self._stored_seal = 0, ""
+        """The version and the name of the last seal that this session has stored."""
         self._base_sequence = 0
         self._next_base_backup_at = inf
         self._rival_timelines: list[str] = []
@@ -129,6 +134,7 @@ class ArchiveSession:
             partial(self._repeat_with_retry, "base backup", self._take_base_when_due),
             partial(self._repeat_with_retry, "retention", self._apply_retention),
             self._hash_periodically,
+            partial(self._repeat_with_retry, "seal", self._store_seal),
         )
 
     async def run_once(self) -> None:
@@ -221,6 +227,7 @@ class ArchiveSession:
         return (
             self._spool.error
             or self._errors_by_task.get("check")
+            or self._errors_by_task.get("seal")
             or self._errors_by_task.get("base backup", "")
         )
 
@@ -320,6 +327,30 @@ class ArchiveSession:
                 interval = min(
                     max(interval, self._limits.min_digest_interval_s), _MAX_DIGEST_INTERVAL_S
                 )
+
+    async def _store_seal(self) -> None:
+        """Stores the sealed CAs unless the object store has the current ones. Then it waits for a
+        change, or until the next check is due.
+        """
+        credentials = self._context.credentials
+        name = self._timeline.name
+        if version := credentials.seal_version():
+            earlier = await self._client.run(lambda store: list_seals(store, name))
+            if self._stored_seal != (version, max(earlier, default="")):
+                started_at = self._now()
+                sealed = await credentials.seal()
+                busy_s = self._now() - started_at
+                stored = await self._client.run(partial(add_seal, name, earlier, sealed))
+                self._stored_seal = version, stored
+                # Retention reports credentials that may not delete objects.
+                with suppress(StoreError):
+                    if earlier:
+                        await self._client.run(partial(self._delete, names=earlier))
+                await asyncio.sleep(_PAUSE_PER_SEALING_S * busy_s)
+        self._errors_by_task.pop("seal", None)
+        due_at = self._now() + self._limits.check_interval_s
+        while credentials.seal_version() == version and self._now() < due_at:
+            await asyncio.sleep(_CUT_INTERVAL_S)
 
     # Checking that the uploaded objects can be restored.
 

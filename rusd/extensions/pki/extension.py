@@ -1,6 +1,7 @@
 """Connects a member to its `--pki-dir`."""
 
 import asyncio
+import os
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
@@ -14,11 +15,14 @@ from rusd.extensions.pki.holders import HolderTracker
 from rusd.extensions.pki.keeper import StateKeeper
 from rusd.extensions.pki.service import PkiService
 from rusd.extensions.pki.shared_trust import SharedTrustFollower
-from rusd.extensions.pki.sync import LedgerSync
+from rusd.extensions.pki.succession import NOTICE_INTERVAL_S, NoticeSender
+from rusd.extensions.pki.sync import LedgerSync, RetryLaterError
 from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
 from rusd.node.environment import REAL_ENVIRONMENT, Environment
 from rusd.pb import pki_pb2 as pb
 from rusd.pki import state as pki
+from rusd.pki.directory import RECOVERY_KEY_FILE
+from rusd.pki.recovery_key import WHERE_TO_KEEP, time_of_notice
 from rusd.pki.state import PkiError
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import BackgroundTasks, PeriodicTask
@@ -57,6 +61,7 @@ class PkiExtension(Extension):
         self._synced_for: object = None
         self._synced_at = -inf
         self._has_caught_up = False
+        self._notice_task = PeriodicTask(NOTICE_INTERVAL_S, self._send_notices, run_at_start=True)
         self._poll_task = PeriodicTask(_POLL_INTERVAL_S, self._poll, run_at_start=True)
         # Renewal begins before the member is open, because it may wait for its peers for long.
         interval_s = min(_MAX_RENEWAL_INTERVAL_S, self.ledger.cas.member_lifetime_s / 10)
@@ -72,7 +77,7 @@ class PkiExtension(Extension):
         if tls.expiry is not None:
             tls.expiry.issued = self._expiry.expiry_times
 
-    def attach(self, state: ReplicatedState, node: Node, _environment: Environment) -> None:
+    def attach(self, state: ReplicatedState, node: Node, environment: Environment) -> None:
         keeper = self._keeper
         self._state = state
         self._node = node
@@ -87,6 +92,15 @@ class PkiExtension(Extension):
             lambda: sync.has_caught_up,
             self._commit_later,
         )
+        ledger = self.ledger
+        hooks = node.credentials
+        hooks.seal = keeper.seal
+        hooks.seal_version = lambda: ledger.version if ledger.cas.recovery_key.version else 0
+        hooks.time_of_notice = lambda notice: time_of_notice(ledger.cas.recovery_key, notice)
+        hooks.copy_records = self._copy_records
+        hooks.client_names = lambda: [common_name(x.leaf) for x in self._tls.client_connections()]
+        call_peer = partial(environment.call_peer, dials_revoked=True)
+        self._notices = NoticeSender(ledger, state.membership, call_peer)
         self._service = PkiService(
             self.config,
             keeper,
@@ -104,6 +118,7 @@ class PkiExtension(Extension):
 
     def start(self) -> None:
         self._poll_task.start()
+        self._notice_task.start()
 
     async def wait_until_ready(self) -> None:
         """Learns of the revocations and the CAs that the member has missed, before it serves."""
@@ -125,15 +140,32 @@ class PkiExtension(Extension):
             problems.append((message, "Run `rusd cert rotate-ca`"))
         for message, remedy in problems:
             yield Finding(DoctorCheck.CERTIFICATES, Severity.WARNING, message, remedy)
+        yield from self._recovery_key_findings()
+        yield from self._notices.findings()
         yield from self._follower.findings()
         yield from self._holders.findings()
         yield from self._expiry.findings()
+
+    def _recovery_key_findings(self) -> Iterator[Finding]:
+        warning = partial(Finding, DoctorCheck.BACKUP, Severity.WARNING)
+        state = self.ledger.cas
+        if state.requires_records and not state.recovery_key.version:
+            yield warning(
+                "the cluster has no recovery key, so no backup has its CAs, and the loss of all "
+                "machines would lock out every client",
+                "Run `rusd cert recovery-key FILE`",
+            )
+        if os.path.exists(path := self._keeper.directory.path / RECOVERY_KEY_FILE):
+            yield warning(
+                f"the recovery key is still in {path}", f"Move that file away. {WHERE_TO_KEEP}"
+            )
 
     def end_calls(self) -> None:
         self._service.stop()
 
     async def stop(self) -> None:
         self._poll_task.stop()
+        self._notice_task.stop()
         await asyncio.gather(*self._tasks)
 
     def close(self) -> None:
@@ -147,6 +179,30 @@ class PkiExtension(Extension):
 
     async def _renew(self) -> None:
         await self._commit(renews=True)
+
+    async def _send_notices(self) -> None:
+        if self.ledger.cas.successions:
+            await self._notices.send()
+
+    async def _copy_records(self, listed: pb.ListResponse) -> None:
+        ledger = self.ledger
+        clients = [x for x in listed.records if x.kind in pki.CLIENT_KINDS]
+        # After a switchover, the source also lists the certificates that it has copied from here.
+        ledger.revoke(each.serial for each in clients if each.is_revoked)
+        issuers = {*listed.issuers, *(each.issuer for each in clients)}
+        issuers.difference_update(pki.issuer_names(ledger.cas))
+        copies = [each for each in clients if each.issuer in issuers]
+        for record in copies:
+            record.kind = pb.Record.FOREIGN
+        cas = ledger.cas.generations
+        ledger.merge(pb.State(generations=cas, foreign_issuers=issuers, records=copies))
+        # Safety: the source drops the records of a CA that it has retired.
+        foreign = [each for each in ledger.records.values() if each.kind == pb.Record.FOREIGN]
+        ledger.revoke(each.serial for each in foreign if each.issuer not in issuers)
+        try:
+            await self._sync.share()
+        except (PkiError, RetryLaterError) as error:
+            raise OSError(f"cannot store the source's certificates: {error}") from None
 
     def _commit_later(self) -> None:
         self._tasks.start(self._commit())

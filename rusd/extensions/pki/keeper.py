@@ -12,6 +12,7 @@ from rusd.pb import pki_pb2 as pb
 from rusd.pki import state as pki
 from rusd.pki.directory import STATE_FILE, PkiDirectory, SharedTrust
 from rusd.pki.ledger import Ledger
+from rusd.pki.recovery_key import seal
 from rusd.pki.state import PkiError
 from rusd.runtime.log import Logger
 from rusd.tls.reload import file_version
@@ -78,6 +79,14 @@ class StateKeeper:
             self.on_trust_change()
         if error := await asyncio.shield(self._commit(renews=renews)):
             raise PkiError(error)
+
+    async def seal(self) -> bytes:
+        """Implements `CredentialHooks.seal`. It also has the changes that could not be stored."""
+        cas = self.ledger.cas
+        if not cas.recovery_key.version:
+            return b""
+        records = list(self.ledger.records.values())
+        return await self.run_blocking(lambda: seal(pki.with_records(cas, *records)))
 
     async def run_blocking(self, work: Callable[[], _T]) -> _T:
         """Runs `work` on the thread that writes the files."""

@@ -11,6 +11,7 @@ import hashlib
 import secrets
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from pathlib import Path
 from typing import Final, TypeVar
 
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -32,6 +33,8 @@ from rusd.extensions.pki.shared_trust import setting_items
 from rusd.extensions.pki.sync import LedgerSync, RetryLaterError
 from rusd.pb import pki_pb2 as pb
 from rusd.pki import state as pki
+from rusd.pki.directory import STANDBY_FILES
+from rusd.pki.recovery_key import check_public_key
 from rusd.pki.state import PkiError
 from rusd.pki.token import INVITATION_PREFIX
 from rusd.runtime.log import Logger
@@ -75,6 +78,7 @@ class PkiService:
         """`has_foreign_ca` returns whether the client at an address is from an operator's CA.
         `console_user` returns the user for whose console its certificate was issued, or "".
         """
+        self._config = config
         self._url = config.advertise_client_urls[0].text
         self._keeper = keeper
         self._ledger = keeper.ledger
@@ -102,6 +106,7 @@ class PkiService:
             self._rpc("List", pb.ListRequest, self._list, audit=Audit.DENIALS),
             self._rpc("Revoke", pb.RevokeRequest, self._revoke),
             self._rpc("Rotate", pb.RotateRequest, self._rotate, grants=True),
+            self._rpc("SetRecoveryKey", pb.RecoveryKey, self._set_recovery_key, grants=True),
         ]
 
     def stop(self) -> None:
@@ -277,6 +282,8 @@ class PkiService:
             await self._sync.require_quorum()
             if is_repeated and request.records:
                 return await self._record_machine(request)
+            needs_source = self._state.role.needs_extension
+            flags = await self._keeper.run_blocking(self._standby_flags) if needs_source else {}
             response = await self._admission.admit(request, redeem, is_repeated=is_repeated)
         if response.is_admitted:
             self._log.info(
@@ -286,7 +293,21 @@ class PkiService:
                 peer_url=request.peer_url,
             )
             response.state.CopyFrom(self._ledger.state())
+            response.standby_flags.update(flags)
         return response
+
+    def _standby_flags(self) -> dict[str, bytes]:
+        """Returns `JoinResponse.standby_flags`. Blocks, and raises PkiError."""
+        config = self._config
+        flags = {"standby-user": config.standby_user.encode()}
+        flags["standby-forward-writes"] = b"true" * config.standby_forward_writes
+        for name in STANDBY_FILES:
+            path = getattr(config, name.replace("-", "_"))
+            try:
+                flags[name] = Path(path).read_bytes() if path else b""
+            except OSError as error:
+                raise PkiError(f"the inviting member cannot read its --{name}: {error}") from None
+        return {name: value for name, value in flags.items() if value}
 
     async def _record_machine(self, request: pb.JoinRequest) -> pb.JoinResponse:
         """Records the keys of a machine that has redeemed its token, and ends its predecessor's."""
@@ -316,15 +337,22 @@ class PkiService:
         voters = {url for each in self._membership.voters for url in each.clientURLs}
         return setting_items(self._state, "endpoints") or sorted(voters)
 
-    async def _list(self, _caller: str, _request: pb.ListRequest) -> pb.ListResponse:
-        await self._sync.with_all(is_current=await self._sync.confirm())
+    async def _list(self, _caller: str, request: pb.ListRequest) -> pb.ListResponse:
         ledger = self._ledger
+
+        def digest() -> bytes:
+            return hashlib.sha256(repr(ledger.digests()).encode()).digest()
+
+        if request.unless == digest():
+            return pb.ListResponse()
+        await self._sync.with_all(is_current=await self._sync.confirm())
         return pb.ListResponse(
             records=ledger.records.values(),
             issuers=pki.issuer_names(ledger.cas),
             generation=ledger.cas.generations[-1].number,
             unlisted=sorted(ledger.unlisted),
             has_previous_version_ca=pki.has_previous_version_ca(ledger.cas),
+            digest=digest(),
         )
 
     async def _revoke(self, _caller: str, request: pb.RevokeRequest) -> pb.RevokeResponse:
@@ -351,6 +379,26 @@ class PkiService:
     async def _rotate(self, _caller: str, request: pb.RotateRequest) -> pb.RotateResponse:
         async with self._rotation_lock:
             return pb.RotateResponse(obstacles=await self._rotation.advance(request.generation))
+
+    async def _set_recovery_key(self, _: str, key: pb.RecoveryKey) -> pb.SetRecoveryKeyResponse:
+        check_public_key(key)
+        ledger = self._ledger
+        await self._sync.require_quorum()
+        if not ledger.cas.requires_records:
+            raise PkiError("finalize the upgrade first, as in docs/operations/upgrades.md")
+        # This round fetches the latest key, which a quorum has, so that the new one outranks it.
+        await self._sync.share()
+        version = ledger.cas.recovery_key.version + 1
+        key = pb.RecoveryKey(version=version, recipient=key.recipient, verifier=key.verifier)
+        ledger.merge(pb.State(generations=ledger.cas.generations, recovery_key=key))
+        try:
+            await self._sync.share()
+        except PkiError as error:
+            raise RetryLaterError(str(error)) from None
+        if ledger.cas.recovery_key != key:
+            raise RetryLaterError("another recovery key was set at the same time")
+        self._log.info("replaced the recovery key", version=version)
+        return pb.SetRecoveryKeyResponse()
 
 
 def _parse_public_key(pem: str) -> ec.EllipticCurvePublicKey:

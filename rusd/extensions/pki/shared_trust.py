@@ -8,6 +8,7 @@ from rusd.config.machine import read_machine, update_machine
 from rusd.config.url import parse_url
 from rusd.extensions.pki.keeper import StateKeeper
 from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
+from rusd.maintenance.setting_table import extract_ca_certificates
 from rusd.node.errors import TimedOutError
 from rusd.pb.machine_pb2 import MachineRecord
 from rusd.pki.authority import LOCAL_HOSTS
@@ -18,6 +19,7 @@ from rusd.server.extension import Node, ReplicatedState
 from rusd.statemachine.entry import RequestKind
 
 _HOSTS: Final = "hosts"
+_CLIENT_CA: Final = "client-ca"
 
 
 def setting_items(state: ReplicatedState, name: str) -> list[str]:
@@ -29,7 +31,8 @@ class SharedTrustFollower:
     """Applies the settings to the files. Use it only once the member has caught up.
 
     The names that `--host` has put into a machine's certificate first become part of `hosts`, so
-    that every member serves under them, including those that join later.
+    that every member serves under them, including those that join later. The CAs of
+    `rusd init --client-ca` likewise become part of `client-ca`.
     """
 
     def __init__(self, keeper: StateKeeper, state: ReplicatedState, node: Node) -> None:
@@ -51,7 +54,7 @@ class SharedTrustFollower:
                 self._is_current = True
                 balancers = [parse_url(each).host for each in setting_items(state, "endpoints")]
                 hosts = (*setting_items(state, _HOSTS), *balancers)
-                self._keeper.shared = SharedTrust(hosts, state.settings.get("client-ca").encode())
+                self._keeper.shared = SharedTrust(hosts, state.settings.get(_CLIENT_CA).encode())
                 await self._keeper.commit(renews=True)
         except (OSError, PkiError, TimedOutError):
             # The keeper reports an unusable directory, and keeps trying to write it.
@@ -74,19 +77,24 @@ class SharedTrustFollower:
         self._is_current = False
 
     async def _share_hosts(self) -> bool:
-        """Adds this machine's further names to the setting, once. Returns whether that is done."""
+        """Adds this machine's names and CAs to the settings, once. Returns whether that is done."""
         keeper = self._keeper
         path = keeper.directory.path
         if (await keeper.run_blocking(partial(read_machine, path))).has_shared_hosts:
             return True
         own = set(map(canonical_host, (*keeper.own_hosts, *LOCAL_HOSTS)))
         further = [x for x in await keeper.run_blocking(keeper.directory.hosts) if x not in own]
-        before = self._state.settings.get(_HOSTS)
-        after = ",".join(dict.fromkeys((*setting_items(self._state, _HOSTS), *further)))
-        if after != before and not await self._node.settings.compare_and_swap(
-            _HOSTS, before, after
-        ):
-            return False
+        cas = (await keeper.run_blocking(keeper.directory.shared_cas)).decode()
+        settings = self._state.settings
+        before = {name: settings.get(name) for name in (_HOSTS, _CLIENT_CA)}
+        after = {
+            _HOSTS: ",".join(dict.fromkeys((*setting_items(self._state, _HOSTS), *further))),
+            _CLIENT_CA: extract_ca_certificates(before[_CLIENT_CA] + cas),
+        }
+        swap = self._node.settings.compare_and_swap
+        for name, value in after.items():
+            if value != before[name] and not await swap(name, before[name], value):
+                return False
 
         def mark(record: MachineRecord) -> None:
             record.has_shared_hosts = True

@@ -32,7 +32,12 @@ from rusd.extensions.standby.monitor import POLL_INTERVAL_S, check_history, why_
 from rusd.extensions.standby.promotion import NO_FENCE, check_pause
 from rusd.extensions.standby.reads import RETRY_INTERVAL_S
 from rusd.extensions.standby.remote import CALL_TIMEOUT_S, Observation, RemoteCluster
-from rusd.extensions.standby.users import copy_passwords, has_same_auth
+from rusd.extensions.standby.users import (
+    auth_warnings,
+    check_users_for_auth,
+    copy_passwords,
+    has_same_auth,
+)
 from rusd.extensions.standby.verify import Verifier
 from rusd.mvcc.store.errors import KeyspaceError
 from rusd.pb import rpc_pb2 as rpc
@@ -256,6 +261,7 @@ class StandbyCommands:
                 raise StandbyError("the source has an alarm; run rusd ctl alarm list there")
             warnings = await check_fence(context, source, monitor.endpoints)
             warnings += await check_own_limits(context, source)
+            warnings += check_users_for_auth(context)
             verification = await Verifier(context).run(source)
         except HistoryConflictError as error:
             await context.transition(state, pb.STOPPED, reason=str(error))
@@ -301,6 +307,7 @@ class StandbyCommands:
                 f"THE SOURCE IS RESPONDING{', AND WILL STOP ACCEPTING WRITES' if fences else ''}."
                 " Without --force, nothing would be lost."
             )
+        warnings += auth_warnings(context)
         if context.applied.alarms.active():
             warnings.append("This cluster has an alarm, and will reject writes; run `rusd doctor`.")
         if monitor.are_passwords_outdated:

@@ -19,6 +19,7 @@ from rusd.extensions.standby.errors import (
 )
 from rusd.maintenance.space_quota import configured_space_quota
 from rusd.mvcc.store.keyspace import Keyspace
+from rusd.node.credential_hooks import CredentialHooks
 from rusd.node.environment import Environment
 from rusd.node.leadership.policy import LeadershipPolicy
 from rusd.node.linearizable_read import UNCONFIRMED_READ_ERRORS, ReadIndexBatcher
@@ -83,11 +84,16 @@ class StandbyContext:
     reads: ReadIndexBatcher
     peers: PeerTransport
     leadership: LeadershipPolicy
+    credentials: CredentialHooks
     environment: Environment
     seed_limits: SeedLimits
     log: Logger
     activity: str = ""
     """The long-running work that this member is doing, for `rusd standby status`."""
+    records_digest: bytes = b""
+    """The `ListResponse.digest` of the source's certificates that this member has last copied."""
+    source_without_ca: object = None
+    """The last connection to the source that has turned out to have no certificates to copy."""
     _on_wake: list[Callable[[], None]] = field(default_factory=list)
 
     @property

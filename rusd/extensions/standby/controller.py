@@ -7,6 +7,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from rusd.extensions.standby.availability import Availability
+from rusd.extensions.standby.certificates import copy_certificates
 from rusd.extensions.standby.circuit_breaker import CircuitBreaker
 from rusd.extensions.standby.context import StandbyContext
 from rusd.extensions.standby.errors import (
@@ -181,6 +182,8 @@ class StandbyController:
             add("auth", self._copy_permissions)
         if state.phase == pb.FOLLOWING:
             add("passwords", self._copy_passwords)
+            if context.credentials.copy_records is not None:
+                add("certificates", self._copy_certificates)
             add("leases and compactions", self._copy_metadata)
             add("verification", PeriodicVerifier(context, monitor).run)
         if state.phase == pb.PROMOTING:
@@ -333,6 +336,12 @@ class StandbyController:
             await copy_passwords(self.context, self.monitor)
             self._problems.pop("passwords", None)
             await asyncio.sleep(_PAUSE_PER_BUSY_S * (self._now() - started_at))
+
+    async def _copy_certificates(self) -> None:
+        await asyncio.sleep(POLL_INTERVAL_S)
+        source = self.monitor.latest
+        if source is not None and source.member is self.monitor.member:
+            await copy_certificates(self.context, source)
 
     async def _copy_metadata(self) -> None:
         context = self.context

@@ -48,6 +48,7 @@ class StandbyExtension(Extension):
             reads=node.read_index,
             peers=node.peers,
             leadership=node.leadership,
+            credentials=node.credentials,
             environment=environment,
             seed_limits=self._limits,
             log=self.log,

@@ -11,6 +11,7 @@ from typing import Final
 
 from rusd.client import standby_methods
 from rusd.client.errors import StatusError, is_transient
+from rusd.extensions.standby.certificates import copy_certificates
 from rusd.extensions.standby.context import StandbyContext
 from rusd.extensions.standby.errors import StandbyError, SwitchoverError
 from rusd.extensions.standby.limits import require_own_space
@@ -79,6 +80,7 @@ async def promote(context: StandbyContext, monitor: RemoteMonitor) -> None:
     if listed != set(context.applied.lessor.ids()):
         raise StandbyError("this cluster's leases differ from the source's")
     await copy_quotas(context, state, source)
+    await copy_certificates(context, source)
     # 4. Check that the source has not changed meanwhile. The fence, the alarm that stops the
     # source's writes, does not stop auth changes on etcd, and an operator can disarm it.
     final = await monitor.observe()

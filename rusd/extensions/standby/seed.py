@@ -13,6 +13,7 @@ from typing import Final
 
 from rusd.backup import schema
 from rusd.backup.reader import BackupReader
+from rusd.extensions.standby.certificates import copy_certificates
 from rusd.extensions.standby.context import StandbyContext
 from rusd.extensions.standby.errors import HistoryConflictError
 from rusd.extensions.standby.metadata import copy_quotas
@@ -52,6 +53,7 @@ async def stage_snapshot(context: StandbyContext, monitor: RemoteMonitor) -> Non
     # Copy the prefix quotas before the data, because the standby may be promoted as soon as the
     # snapshot is installed.
     await copy_quotas(context, state, source)
+    await copy_certificates(context, source)
     path = previous_copy_path(context)
     with context.snapshot_breaker.attempt():
         async with monitor.stream_connection(source.member.endpoint) as source:

@@ -15,6 +15,7 @@ from rusd.auth.errors import AuthFailedError
 from rusd.auth.store import ROOT, AuthIdentity, AuthStore
 from rusd.client import errors, methods
 from rusd.client.errors import StatusError
+from rusd.config.go_literals import format_name
 from rusd.extensions.standby.context import StandbyContext
 from rusd.extensions.standby.errors import HistoryConflictError, StandbyError
 from rusd.extensions.standby.monitor import RemoteMonitor, why_not_primary
@@ -65,6 +66,29 @@ def _comparable(users: Iterable[User], roles: Iterable[Role]) -> object:
         for role in roles
     }
     return {user.name: sorted(user.roles) for user in users}, permissions
+
+
+def auth_warnings(context: StandbyContext) -> list[str]:
+    """Returns a warning if a promotion would enable authentication."""
+    if not context.config.pki_dir or context.applied.auth_store.enabled:
+        return []
+    return [
+        "The source has authentication off, and this cluster turns it on. A client then needs a"
+        " user with the common name of its certificate, and a role."
+    ]
+
+
+def check_users_for_auth(context: StandbyContext) -> list[str]:
+    """Like `auth_warnings`. Raises StandbyError if a client of this member would be locked out."""
+    warnings = auth_warnings(context)
+    for name in sorted(set(context.credentials.client_names()) - {ROOT}) if warnings else ():
+        user = context.applied.auth_store.find_user(name)
+        if user is None or not user.roles:
+            raise StandbyError(
+                "the promotion turns authentication on, which would lock out the connected client"
+                f" {format_name(name)}. On the source, add a user of that name, and grant it a role"
+            )
+    return warnings
 
 
 async def observe_trusted_source(context: StandbyContext, monitor: RemoteMonitor) -> Observation:

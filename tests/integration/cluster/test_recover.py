@@ -10,7 +10,7 @@ import pytest
 from rusd.backup.local_backups import create_local_backup
 from rusd.storage.engine import Engine
 from tests.integration.cluster.test_machines import grow, value_on
-from tests.support.cluster.setup import TIMEOUT_S, Machine, machines
+from tests.support.cluster.setup import TIMEOUT_S, Machine, admits, machines
 from tests.support.members import rusd_command, wait_for
 
 pytestmark = pytest.mark.extensions
@@ -51,10 +51,7 @@ def test_cluster_goes_back_to_a_snapshot_with_one_command(tmp_path: Path) -> Non
         m2.wait_for_voters(m1, m2, m3)
         assert [value_on(each) for each in (m1, m2, m3)] == [b"good"] * 3
         assert put(m3, "new") > lost_revision
-        for user, code in ("kept", 0), ("revoked", 1):
-            files = f"--cert={user}.crt", f"--key={user}.key", "--cacert=rusd-ca.crt"
-            endpoint = f"--endpoints={m3.url}", "--command-timeout=5s" if code else "-w=json"
-            m1.rusd("ctl", *endpoint, *files, "get", "greeting", code=code)
+        assert [admits(m1, each, m3) for each in ("kept", "revoked")] == [True, False]
         (quarantined,) = (m1.directory / "data").glob("quarantine-*")
         assert "bad" in m1.rusd("ctl", "get", "greeting", f"--snapshot={quarantined}")
 

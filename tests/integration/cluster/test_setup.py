@@ -57,6 +57,7 @@ def test_one_command_per_machine_gives_a_secure_cluster_that_heals(
         m3.join(m1.invite(), "--name=m3")
         m1.wait_for_voters(m1, m2, m3)
         assert "m3" in m2.rusd("status")
+        shutil.move(m1.pki / "recovery.key", m1.home)
         report = m1.doctor()
         assert re.findall(r"^(?:WARNING|CRITICAL) \[(\S+)\]", report, re.M) == ["backup"], report
 

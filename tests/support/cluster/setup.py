@@ -1,9 +1,11 @@
 """Machines on which tests run `rusd init`, `rusd join` and the other commands, as a user does."""
 
 import os
+import ssl
 import subprocess
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
+from http.client import HTTPSConnection
 from pathlib import Path
 from typing import Any
 
@@ -157,3 +159,24 @@ def machines(directory: Path, count: int, *, isolated: bool = False) -> Iterator
             created.append(Machine(directory / f"m{number}", address, prefix))
             stack.callback(created[-1].kill)
         yield created
+
+
+def login(issuer: Machine, user: str, server: Machine, ca: Path | None = None) -> list[str]:
+    """Returns the flags for `server` with the files that `issuer` has written for a user."""
+    files = f"--cert={issuer.home}/{user}.crt", f"--key={issuer.home}/{user}.key"
+    return [f"--endpoints={server.url}", f"--cacert={ca or issuer.home / 'rusd-ca.crt'}", *files]
+
+
+def admits(issuer: Machine, user: str, server: Machine, ca: Path | None = None) -> bool:
+    """Returns False only if the server closes the connection without a response."""
+    context = ssl.create_default_context(cafile=ca or issuer.home / "rusd-ca.crt")
+    context.load_cert_chain(issuer.home / f"{user}.crt", issuer.home / f"{user}.key")
+    address = server.url.removeprefix("https://")
+    with closing(HTTPSConnection(address, context=context, timeout=TIMEOUT_S)) as connection:
+        connection.connect()
+        try:
+            connection.request("GET", "/livez")
+            connection.getresponse()
+        except (ssl.SSLError, ConnectionError):
+            return False
+    return "greeting" in issuer.rusd("ctl", *login(issuer, user, server, ca), "get", "greeting")
