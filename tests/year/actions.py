@@ -60,6 +60,7 @@ def _setup_flags(site):
 def init(year, site, *_):
     flags = [f"--{name}={value}" for name, value in year.model.init_settings.items()]
     year.rusd(site, "init", *_setup_flags(site), *flags, must_work=not year.model.cluster_id)
+    recoveries.take_recovery_key(year, site)
 
 
 def invite(year, site, *_):
@@ -386,6 +387,8 @@ ACTIONS = {
     "a snapshot": Action(recoveries.save_snapshot, 8, is_allowed=recoveries.is_calm_member),
     "a lost quorum": Action(recoveries.lose_quorum, 3, is_allowed=recoveries.has_cluster),
     "going back": Action(recoveries.go_back, 2, is_allowed=recoveries.has_cluster),
+    "cert recovery-key": Action(recoveries.replace_recovery_key, 1),
+    "losing all machines": Action(recoveries.lose_all, 2, is_allowed=recoveries.has_cluster),
     "a write": Action(write, 1),
     "a restart": Action(restart, 2, _anywhere),
     "a kill": Action(kill, 3),

@@ -214,6 +214,13 @@ class Year:
         require(not site.config_file.exists(), site, "cannot start over with", remedies)
         self._new_cluster(site)
 
+    def replace_all_machines(self, site):
+        """Forgets all that belongs to the machines before `rusd init --from` on `site`."""
+        self.members = self.voters = [site]
+        self.images = {}
+        self.snapshot = None
+        self._retired_disks += self._disks.pop(site, ())
+
     def advice(self, text):
         """Returns the known commands in a message, each as its key in `ACTIONS` and arguments."""
         found = [("discarding a quarantine",)] if re.search(r"/quarantine-\w+", text) else []

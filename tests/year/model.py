@@ -60,6 +60,9 @@ class Model:
         """The cluster's settings by name. None stands for the default."""
         self.settings.update({name: Belief(value) for name, value in init_settings.items()})
         self.credentials = []
+        self.recovery_keys = []
+        """The files with the keys that may be in force."""
+        self.replaced_keys = []
         self.is_rotating = False
         self.tokens = {}
         """For each token, the machine that has surely used it, or None."""

@@ -26,7 +26,7 @@ def _without(*names):
 
 
 SCENARIOS: Final = {
-    "no-disasters": _without("a snapshot", "a lost quorum", "going back"),
+    "no-disasters": _without("a snapshot", "a lost quorum", "going back", "losing all machines"),
     "removals": _only("join", "ctl member remove", "a kill", "a lost data disk"),
     "lost-data": _only("a lost data disk", "a write", "leave", "reset"),
     "settings": _only("join", "config set"),
@@ -40,6 +40,8 @@ SCENARIOS: Final = {
         "a snapshot",
         "a lost quorum",
         "going back",
+        "cert recovery-key",
+        "losing all machines",
         "disk images",
         "an old data disk",
         "an old machine",

@@ -1,4 +1,4 @@
-"""The guards of `rusd recover` from both sides, and its crashes, on simulated machines."""
+"""The guards and the crashes of `rusd recover` and `rusd init --from`, on simulated machines."""
 
 import shutil
 from contextlib import contextmanager
@@ -14,10 +14,11 @@ from rusd.client import methods
 from rusd.config.machine import read_machine
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.machine_pb2 import MachineRecord
+from rusd.pki.recovery_key import SecretKey
 from tests.sim.runner import ignore_killed_coroutines
 from tests.year import actions
 from tests.year.judge import Year
-from tests.year.recoveries import save_snapshot
+from tests.year.recoveries import init_from_words, lose_all, save_snapshot
 from tests.year.simulated import SimulatedYear
 
 pytestmark = [pytest.mark.quick, pytest.mark.medium]
@@ -120,6 +121,98 @@ def test_recovery_is_repeated_after_a_crash_at_each_step():
         assert step > 5
 
     play(script, 1)
+
+
+def test_new_machines_join_at_the_addresses_of_the_lost_ones():
+    def script(year, m1, *lost):
+        recover_without(year, m1, *lost)
+        for each in lost:
+            shutil.rmtree(each.home)
+            actions.join(year, each)
+        year.heal()
+        assert year.voters == [m1, *lost]
+
+    play(script)
+
+
+def test_lost_machines_retire_when_they_return():
+    def script(year, m1, *_):
+        actions.issue(year, m1, "alice")
+        actions.issue(year, m1, "bob")
+        actions.revoke(year, m1, "bob")
+        lose_all(year, m1)
+        lose_all(year, year.sites[3])
+
+    play(script)
+
+
+def test_restore_changes_nothing_on_bad_input_and_is_repeated_after_a_crash(tmp_path):
+    def script(year, m1):
+        new = year.sites[1]
+        save_snapshot(year, m1)
+        year.driver.kill(m1)
+        snapshot, (key,) = year.snapshot.path, year.model.recovery_keys
+
+        def restore(file=snapshot, key=key, crash_step=None):
+            return year.driver.run_command(new, init_from_words(new, file, key), crash_step)
+
+        content = snapshot.read_bytes()
+        (tmp_path / "cut").write_bytes(content[:-32])
+        (tmp_path / "flipped").write_bytes(content.replace(b"year/", b"yeah/"))
+        (tmp_path / "cut.key").write_bytes(key.read_bytes()[:-9])
+        SecretKey.generate().write(tmp_path / "other.key", "")
+        assert "truncated" in restore(tmp_path / "cut").stderr
+        assert "corrupt" in restore(tmp_path / "flipped").stderr
+        assert "corrupt" in restore(key).stderr
+        assert "No such file" in restore(tmp_path / "missing").stderr
+        assert "truncated" in restore(key=tmp_path / "cut.key").stderr
+        assert "does not open" in restore(key=tmp_path / "other.key").stderr
+        assert "no line" in restore(key=snapshot).stderr
+        with patch.object(recovering, "restore_staged", side_effect=OSError(28, "No space")):
+            assert "nothing was changed" in restore().stderr
+        assert not new.directory.exists()
+        for step in count(step=5):
+            if restore(crash_step=step).ok:
+                break
+            if read_machine(new.pki, is_set_up=False).restored_from:
+                plain = init_from_words(new, "", "")[:-2]
+                outcome = year.driver.run_command(new, plain, None)
+                assert new.config_file.exists() or "was interrupted" in outcome.stderr
+            assert restore().ok
+            assert keys(year, new) == set(year.snapshot.writes)
+            assert (new.pki / "client-ca.crt").read_text() == (m1.pki / "client-ca.crt").read_text()
+            year.driver.kill(new)
+            shutil.rmtree(new.home)
+        assert step > 10
+
+    play(script, 1)
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize("reason", ["serves on", "has another key"])
+def test_stray_restore_does_not_retire_a_cluster_that(reason):
+    def script(year, m1):
+        new = year.sites[1]
+        save_snapshot(year, m1)
+        words = init_from_words(new, year.snapshot.path, year.model.recovery_keys[0])
+        if reason == "has another key":
+            assert year.rusd(m1, "cert", "recovery-key", str(year.new_directory())).ok
+        year.driver.isolate(new)
+        assert year.rusd(new, *words).ok
+        if reason == "serves on":
+            year.driver.sleep(20.0)
+            assert year.write(m1)
+            year.driver.sleep(20.0)
+        year.driver.end_faults()
+        year.driver.sleep(20.0)
+        assert year.write(m1)
+        assert f"still runs at {m1.peer_url}" in year.driver.complaint(new)
+
+    with (
+        patch("rusd.membership.probe.RECOVERY_GRACE_S", 10),
+        patch("rusd.membership.prober.RECOVERY_GRACE_S", 10),
+    ):
+        play(script, 1)
 
 
 def test_removed_machines_stay_out():
