@@ -46,18 +46,22 @@ run_member() {  # NUMBER COMMAND...
 
 set_up_member() {  # NUMBER COMMAND: runs a documented `rusd init` or `rusd join`. The hosts have no systemd, hence --dir.
     local command=${2%%#*}
-    add_member_host "$1"
+    [ -d "$LAB/10.0.0.1$1" ] || add_member_host "$1"
     [[ $command != *TOKEN* ]] || command=${command/TOKEN/$(on_host 1 rusd invite 2> /dev/null)}
     run_member "$1" sh -c "exec $command --name m$1 --dir $LAB/m$1"
     within 120 grep -q 'ready to serve client requests' "$LAB/m$1.log"
 }
 
-set_up_rusd() {  # follows the README, and then steps 2 and 3 of the guide, which has the same commands
+join_two_members() {
     local join
     join=$(documented 'rusd init' README.md | grep '^rusd join')
-    set_up_member 1 "$(documented 'rusd init' README.md | grep '^rusd init')"
     set_up_member 2 "$join"
     set_up_member 3 "${join/10.0.0.12/10.0.0.13}"
+}
+
+set_up_rusd() {  # follows the README, and then steps 2 and 3 of the guide, which has the same commands
+    set_up_member 1 "$(documented 'rusd init' README.md | grep '^rusd init')"
+    join_two_members
     export ETCDCTL_CACERT=$LAB/m1/pki/client-ca.crt ETCDCTL_CERT=$LAB/m1/pki/root.crt ETCDCTL_KEY=$LAB/m1/pki/root.key
     within 60 has_voters 3 etcdctl member list
     on_host 1 rusd status
@@ -209,6 +213,86 @@ rotate_ca_under_load() {
     [ "$(grep -cv '^20[01]$' "$LAB/load")" = 0 ]
     [ "$(store_errors)" = "$errors" ]
     [ "$(api_server_process)" = "$process" ]
+}
+
+api_server_files() { (cd /etc/kubernetes && sha256sum manifests/kube-apiserver.yaml pki/etcd/ca.crt pki/apiserver-etcd-client.*); }
+
+has_configmap() { kubectl --request-timeout=10s get configmap "$1"; }  # NAME
+
+lacks_configmap() { [[ $(has_configmap "$1" 2>&1) == *'(NotFound)'* ]]; }  # NAME: any other failure is no absence
+
+save_snapshot() {  # NAME: the ConfigMap NAME-kept is in $LAB/NAME.db, and NAME-lost is written afterwards
+    kubectl create configmap "$1-kept"
+    on_host 1 rusd snapshot save "$LAB/$1.db"
+    kubectl create configmap "$1-lost"
+}
+
+lose_machine() {  # NUMBER: only its address remains
+    stop_member "$1" KILL
+    rm -r "${LAB:?}/m$1" "$LAB/10.0.0.1$1"
+    mkdir "$LAB/10.0.0.1$1"
+    mv "$LAB/m$1.log" "$LAB/m$1-lost.log"
+}
+
+recover_first_member() {  # [SNAPSHOT]: the command stops the member, and takes its place
+    local previous=${member_pids[1]}
+    run_member 1 rusd recover "$@" --yes --dir "$LAB/m1"
+    within 120 test ! -e "/proc/$previous"
+}
+
+check_recovery() {  # NAME FILES: FILES is the earlier output of api_server_files
+    within 180 has_voters 3 etcdctl member list
+    within 120 etcdctl endpoint health
+    within 300 api_writes
+    within 60 has_configmap "$1-kept"
+    # This list comes from the API server's cache, which must have noticed the recovery.
+    within 120 cache_matches_store
+    [ "$(api_server_files)" = "$2" ]
+}
+
+cache_matches_store() {
+    local path=/api/v1/namespaces/default/configmaps cached stored
+    cached=$(kubectl get --raw "$path?resourceVersion=0" | grep -o '"name":"[^"]*"' | sort) &&
+        stored=$(etcdctl get --prefix --keys-only /registry/configmaps/default/ | sed -n 's|.*/\(.*\)|"name":"\1"|p' | sort) &&
+        [ "$cached" = "$stored" ]
+}
+
+go_back_to_snapshot() {
+    local files
+    step "going back to a snapshot"
+    files=$(api_server_files)
+    save_snapshot back
+    recover_first_member "$LAB/back.db"
+    within 300 lacks_configmap back-lost
+    check_recovery back "$files"
+}
+
+lose_two_machines() {
+    local files
+    step "m2 and m3 are lost"
+    files=$(api_server_files)
+    kubectl create configmap two-kept
+    # A linearizable read on m1 proves that the survivor has this write.
+    ETCDCTL_ENDPOINTS=https://10.0.0.11:2379 etcdctl get --keys-only /registry/configmaps/default/two-kept | grep two-kept
+    lose_machine 2
+    lose_machine 3
+    recover_first_member
+    within 300 api_writes
+    join_two_members
+    check_recovery two "$files"
+}
+
+lose_all_machines() {
+    local files number
+    step "all machines are lost"
+    files=$(api_server_files)
+    mv "$LAB/m1/pki/recovery.key" "$LAB/recovery.key"
+    save_snapshot all
+    for number in 1 2 3; do lose_machine $number; done
+    set_up_member 1 "rusd init --address 10.0.0.11 --from $LAB/all.db --recovery-key-file $LAB/recovery.key"
+    within 300 lacks_configmap all-lost
+    join_two_members
+    check_recovery all "$files"
 }
 
 replace_members() {

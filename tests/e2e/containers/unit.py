@@ -155,6 +155,32 @@ def _check_first_member(system: System) -> None:
     system.run("systemctl start rusd")
 
 
+def _check_recoveries(system: System) -> None:
+    """`recover` and `init --from` run as root, and leave files that the unit's user can use."""
+    owned = 'test -z "$(find /var/lib/rusd /var/lib/rusd-pki ! -user rusd)"'
+    system.run("mv /var/lib/rusd-pki/recovery.key /root")
+    system.run("rusd cert issue shop --prefix greeting --out /root/shop")
+    system.run("rusd snapshot save /root/backup.db; rusd ctl put greeting later")
+    assert "Recovered" in system.run("rusd recover /root/backup.db --yes")
+    assert system.state("ActiveState") == ["active"]
+    _check_data(system)
+    system.run(owned)
+    _reset(system)
+    # systemd does not look into a directory that already has the right owner.
+    system.run("install -d -o rusd -g rusd -m 700 /var/lib/rusd")
+    output = system.run(
+        "rusd init --address 127.0.0.1 --name m1 --from /root/backup.db"
+        " --recovery-key-file /root/recovery.key"
+    )
+    assert "The member is ready" in output
+    system.run(owned)
+    files = "--cacert rusd-ca.crt --cert shop.crt --key shop.key"
+    read = f"cd /root/shop; rusd ctl --endpoints https://127.0.0.1:2379 {files} get greeting"
+    assert system.run(read) == "greeting\nhello\n"
+    # The unit must allow the path of the archive, which only the snapshot has named.
+    system.wait_for_success("rusd archive status")
+
+
 def _check_move_and_leave(system: System) -> None:
     """Two further members join. The first moves to another address, and then leaves."""
     for name, address in _OTHER_MEMBERS.items():
@@ -210,7 +236,7 @@ def _reset(system: System) -> None:
 
 
 def main() -> None:
-    """Sets a member up, fails it, moves it, retires it, reboots, and joins again."""
+    """Sets a member up, fails it, recovers it, moves it, retires it, reboots, and joins again."""
     with tempfile.TemporaryDirectory() as name:
         root = create_debian_root(
             Path(name, "root"), "bookworm", ["python3-venv", "systemd-sysv", "dbus"]
@@ -219,10 +245,11 @@ def main() -> None:
         with _booted(root) as system:
             _check_bad_starts(system)
             _check_first_member(system)
+            _check_recoveries(system)
             _check_move_and_leave(system)
         with _booted(root) as system:
             _check_return(system)
-    print("the unit serves `rusd init`, `move`, `leave`, a reboot, `reset` and `join`")
+    print("the unit serves `rusd init`, `recover`, `move`, `leave`, a reboot, `reset` and `join`")
 
 
 if __name__ == "__main__":
