@@ -72,7 +72,10 @@ MUTATIONS: Final = {
         "settings",
     ),
     "removal-revokes-nothing": FunctionMutation(
-        Ledger.status, "if not self.is_own(ca):", "if True:", "removals"
+        Ledger.status,
+        "if not (self.is_own(ca) or (foreign and pki.common_name(leaf.issuer) in foreign)):",
+        "if True:",
+        "removals",
     ),
     "reset-erases-a-member": FunctionMutation(
         reset_machine, "if risk and not erases_data:", "if False:", "resets"
