@@ -12,14 +12,16 @@ from pathlib import Path
 import click
 
 from rusd.cli.ctl.adapter import CtlClient
-from rusd.cli.ctl.connectivity import EndpointUnreachableError, http_get
 from rusd.cli.ctl.errors import CtlRequestError
 from rusd.cli.ctl.global_flags import GlobalFlags
 from rusd.cli.table import format_size
-from rusd.client.methods import MEMBER_LIST, STATUS, Method, Request, Response
+from rusd.client.standby_methods import MEMBERS_METHOD
+from rusd.diagnosis.views import most_complete_view, responder_state
 from rusd.pb import rpc_pb2 as rpc
+from rusd.pb.overview_pb2 import MembersRequest, MembersResponse
 
-_TIMEOUT_S = 1.0
+_TIMEOUT_S = 4.0
+"""A member itself waits for the others before it responds."""
 _HEADINGS = ("NAME", "ENDPOINT", "ROLE", "HEALTH", "TERM", "INDEX", "REVISION", "DB SIZE", "ID")
 
 
@@ -76,58 +78,38 @@ class ClusterPoller:
         `exits` describes the processes that have exited, by name. Takes a few seconds if a member
         does not respond.
         """
-        with ThreadPoolExecutor(2 * len(urls)) as threads:
-            rows = list(
-                threads.map(lambda name: self._poll_member(name, urls[name], exits.get(name)), urls)
-            )
-            listed = next(filter(None, threads.map(self._list_members, urls.values())), [])
+        with ThreadPoolExecutor(len(urls)) as threads:
+            # A member whose process has exited is polled too: it may have been restarted manually.
+            views = dict(zip(urls, threads.map(self._fetch_view, urls.values()), strict=True))
+        absences = {name: f"exited: {text}" for name, text in exits.items()}
+        rows = [_row(x, urls[x], view, absences.get(x, "unreachable")) for x, view in views.items()]
+        responses = [each for each in views.values() if each is not None]
+        listed = most_complete_view(responses).members if responses else ()
+        for member in (each.member for each in listed):
             # During its first start, a local member is listed by name but has no client URLs yet.
-            others = [
-                member
-                for member in listed
-                if member.name not in urls and not set(member.clientURLs) & set(urls.values())
-            ]
-            return [*rows, *threads.map(self._poll_listed_member, others)]
+            if member.name in urls or set(member.clientURLs) & set(urls.values()):
+                continue
+            if url := next(iter(member.clientURLs), ""):
+                rows.append(_row(member.name, url, self._fetch_view(url), "unreachable"))
+            else:
+                rows.append(_row(member.name or "(added)", member.peerURLs[0], None, "not started"))
+        return rows
 
-    def _poll_listed_member(self, member: rpc.Member) -> MemberRow:
-        if not member.clientURLs:
-            return MemberRow(member.name or "(added)", member.peerURLs[0], None, "not started")
-        return self._poll_member(member.name, member.clientURLs[0], None)
-
-    def _poll_member(self, name: str, url: str, exit_description: str | None) -> MemberRow:
-        """Polls one member, even if its process has exited: it may have been restarted manually."""
-        status = self._call(url, STATUS, rpc.StatusRequest())
-        if status is None:
-            return MemberRow(
-                name,
-                url,
-                None,
-                f"exited: {exit_description}" if exit_description else "unreachable",
-            )
-        return MemberRow(name, url, status, self._check_health(url))
-
-    def _list_members(self, url: str) -> Sequence[rpc.Member]:
-        listed = self._call(url, MEMBER_LIST, rpc.MemberListRequest())
-        return listed.members if listed is not None else []
-
-    def _call(
-        self, url: str, method: Method[Request, Response], request: Request
-    ) -> Response | None:
+    def _fetch_view(self, url: str) -> MembersResponse | None:
         """Makes one call on a new connection, which has no back-off. Returns None if it fails."""
         client = CtlClient(self._settings._replace(endpoints=(url,)), retry=False)
         with closing(client), suppress(CtlRequestError):
-            return client.call(method, request)
+            return client.call(MEMBERS_METHOD, MembersRequest())
         return None
 
-    def _check_health(self, url: str) -> str:
-        """Returns the result of /health, which needs a linearizable read, in one word."""
-        try:
-            status, _ = http_get(
-                *self._settings.client_options().address(url), self._settings, "/health"
-            )
-        except EndpointUnreachableError:
-            return "unhealthy"
-        return "healthy" if status == 200 else "unhealthy"
+
+def _row(name: str, url: str, view: MembersResponse | None, absence: str) -> MemberRow:
+    """Returns a member's row from its own `view`. Without one, its health is `absence`."""
+    if view is None:
+        return MemberRow(name, url, None, absence)
+    state = responder_state(view)
+    state.status.header.CopyFrom(view.header)
+    return MemberRow(name, url, state.status, state.health)
 
 
 def format_table(rows: Sequence[MemberRow]) -> list[str]:

@@ -10,8 +10,8 @@ from rusd.api.method_permissions import Access
 from rusd.api.pipeline import Call, Pipeline, Read
 from rusd.api.rpc import Audit, Rpc
 from rusd.config import Config
+from rusd.diagnosis.local_report import REQUEST_FILE, RESPONSE_FILE, LocalReport
 from rusd.maintenance.job import MemberJob, Parts
-from rusd.maintenance.local_report import REQUEST_FILE, RESPONSE_FILE, LocalReport
 from rusd.pb.overview_pb2 import DiagnosticsRequest, DiagnosticsResponse, MembersResponse
 from rusd.runtime.files import atomic_output_file, exists
 from rusd.runtime.log import Logger
@@ -32,7 +32,7 @@ def diagnostics_rpc(config: Config, log: Logger, pipeline: Pipeline) -> Rpc:
 
 
 class LocalReportServer(MemberJob):
-    """Responds to `rusd doctor --data-dir`. See `rusd.maintenance.local_report`."""
+    """Responds to `rusd doctor --data-dir`. See `rusd.diagnosis.local_report`."""
 
     def __init__(
         self, parts: Parts, fetch_members: Callable[[], Awaitable[MembersResponse]]

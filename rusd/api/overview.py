@@ -6,7 +6,8 @@ import asyncio
 import math
 import secrets
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import Final
 
 import rusd
@@ -15,17 +16,14 @@ from rusd.api.maintenance import MaintenanceService
 from rusd.api.method_permissions import Access
 from rusd.api.rpc import Audit, Rpc
 from rusd.api.snapshot import SnapshotService
-from rusd.maintenance.cluster_checks import diagnose
-from rusd.maintenance.diagnostics import (
-    CLUSTER_CHECKS,
-    CheckRunner,
-    DoctorCheck,
-    FindingSource,
-    display_name,
-)
+from rusd.diagnosis.cluster_checks import add_diagnosis
+from rusd.diagnosis.findings import CLUSTER_CHECKS, DoctorCheck, display_name
+from rusd.diagnosis.views import responder_state, sees_quorum
+from rusd.maintenance.diagnostics import CheckRunner, FindingSource
 from rusd.membership.upgrade_finalizer import FinalizationError, UpgradeFinalizer
 from rusd.membership.upgrade_status import newest_version, upgrade_steps
 from rusd.node.election_log import ElectionLog
+from rusd.node.linearizable_read import UNCONFIRMED_READ_ERRORS
 from rusd.node.remediation_log import RemediationLog
 from rusd.node.response_header import ResponseHeaderEncoder
 from rusd.pb import overview_pb2 as pb
@@ -43,6 +41,8 @@ from rusd.wire.service import UnaryCall, UnaryClient
 
 _PEER_TIMEOUT_S: Final = 1.0
 """How long to wait for a peer's status."""
+_READ_TIMEOUT_S: Final = 2.0
+"""How long to wait for the read that would refute a lost quorum."""
 
 
 class ClusterStatusService:
@@ -62,13 +62,16 @@ class ClusterStatusService:
         diagnostics: Sequence[FindingSource],
         snapshot_service: SnapshotService,
         report_extensions: Callable[[pb.Report], None],
+        confirm_read: Callable[[], Awaitable[None]],
     ) -> None:
         """Registers the handler through which peers request this member's status.
 
         `feature_level` is the cluster's feature level, which rises when an upgrade is finalized.
         `diagnostics` are functions that return the problems found on this member, and
-        `report_extensions` adds the status of the extensions to its report.
+        `report_extensions` adds the status of the extensions to its report. `confirm_read` waits
+        until a quorum has confirmed the leader.
         """
+        self._confirm_read = confirm_read
         self._report_extensions = report_extensions
         self._remediations = remediations
         self._elections = elections
@@ -133,15 +136,19 @@ class ClusterStatusService:
             client.reply(tag, header + pb.FinalizeResponse(level=level).SerializeToString())
 
     async def _respond_with_members(self, callers: list[tuple[UnaryClient, int]]) -> None:
-        view = await self.fetch_members()
-        view.findings.extend(each.to_proto("") for each in diagnose({"": view}, {}).findings)
-        payload = view.SerializeToString()
+        payload = (await self.fetch_members()).SerializeToString()
         for client, tag in callers:
             client.reply(tag, payload)
 
     async def fetch_members(self) -> pb.MembersResponse:
-        """Returns the response of Overview.Members, without its `findings`."""
-        return pb.MembersResponse.FromString(await self._encode_members())
+        """Returns the response of Overview.Members."""
+        view = pb.MembersResponse.FromString(await self._encode_members())
+        add_diagnosis(view)
+        if not sees_quorum(view) and responder_state(view).status.leader:
+            with suppress(TimeoutError, *UNCONFIRMED_READ_ERRORS):
+                await asyncio.wait_for(self._confirm_read(), _READ_TIMEOUT_S)
+                add_diagnosis(view, has_read=True)
+        return view
 
     async def _encode_members(self) -> bytes:
         members = sorted(self._membership.members.values(), key=lambda member: member.ID)

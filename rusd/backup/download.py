@@ -9,17 +9,9 @@ from typing import IO, Final
 
 from rusd.backup.reader import DigestError, ProgressCallback
 from rusd.pb.rpc_pb2 import SnapshotResponse
-from rusd.runtime.files import atomic_output_file, exists, is_regular_file
+from rusd.runtime.files import STDOUT_PATHS, atomic_output_file, is_stream
 
 _DIGEST_BYTES: Final = 32
-_STDOUT_PATHS: Final = Path("-"), Path("/dev/stdout")
-
-
-def is_stream(path: Path) -> bool:
-    """Returns whether `path` is stdout, a pipe or a device. A snapshot is written to those
-    directly, not through a temporary file.
-    """
-    return path in _STDOUT_PATHS or (exists(path) and not is_regular_file(path))
 
 
 def download(
@@ -63,7 +55,7 @@ def download(
 
 @contextmanager
 def _open_stream(path: Path) -> Iterator[IO[bytes]]:
-    is_stdout = path in _STDOUT_PATHS
+    is_stdout = path in STDOUT_PATHS
     try:
         with open(sys.stdout.fileno() if is_stdout else path, "wb", closefd=not is_stdout) as file:
             if file.isatty():

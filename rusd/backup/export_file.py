@@ -3,10 +3,9 @@
 import hashlib
 from pathlib import Path
 
-from rusd.backup.download import is_stream
 from rusd.backup.reader import ProgressBarFactory
 from rusd.backup.writer import export
-from rusd.runtime.files import atomic_output_file
+from rusd.runtime.files import atomic_output_file, is_stream
 
 
 def check_file_target(target: Path) -> None:

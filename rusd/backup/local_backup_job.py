@@ -24,8 +24,9 @@ from rusd.backup.local_backups import (
     read_descriptions,
     remove_unfinished,
 )
+from rusd.diagnosis.findings import Finding
+from rusd.diagnosis.problems import Problem
 from rusd.maintenance.cluster_settings import ClusterSettings
-from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
 from rusd.maintenance.job import MemberJob, Parts
 from rusd.maintenance.revision_times import RevisionTimeIndex
 from rusd.maintenance.setting_table import LOCAL_BACKUP_SHARE, SETTINGS
@@ -245,12 +246,8 @@ class LocalBackupJob(MemberJob):
         state = "it has no local backup"
         if backups := self.backups:
             state = f"its newest local backup is from {format_utc_time(backups[-1].time)}"
-        yield Finding(
-            DoctorCheck.BACKUP,
-            Severity.WARNING,
-            f"{state}, and it cannot take one: {self._problem or 'the disk does not respond'}",
-            "Free disk space or enlarge the volume, or turn local backups off with "
-            f"`rusd config set {LOCAL_BACKUP_SHARE} 0%`",
+        yield Problem.LOCAL_BACKUP_FAILS.found(
+            f"{state}, and it cannot take one: {self._problem or 'the disk does not respond'}"
         )
 
     def metrics(self) -> list[MetricFamily]:

@@ -31,7 +31,7 @@ from rusd.cli.ctl.snapshot import (
 )
 from rusd.cli.ctl.time_spec import parse_time_spec
 from rusd.cli.table import format_size
-from rusd.maintenance.archive_status import describe_recovery_point
+from rusd.diagnosis.archive_status import describe_recovery_point
 from rusd.runtime.files import exists
 from rusd.runtime.redaction import redact_urls
 

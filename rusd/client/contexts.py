@@ -58,7 +58,9 @@ class Context(NamedTuple):
 
 def config_directory() -> Path:
     """Returns `$XDG_CONFIG_HOME/rusd`, which is `~/.config/rusd` by default."""
-    return Path(os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"), "rusd")
+    home = os.environ.get("XDG_CONFIG_HOME", "")
+    # The XDG Base Directory Specification says to ignore a relative path.
+    return Path(home if os.path.isabs(home) else os.path.expanduser("~/.config"), "rusd")
 
 
 def context_names() -> list[str]:
@@ -207,6 +209,11 @@ def import_context(exported: Context) -> None:
     for field, path in paths.items():
         write_private_file(Path(path), getattr(exported, field))
     save_context(exported._replace(**paths))
+
+
+def is_imported(context: Context) -> bool:
+    """Returns whether `import_context` has stored a context, with a CA."""
+    return context.cacert == str(_imported_file(context.name, "cacert"))
 
 
 def _imported_file(name: str, field: str) -> Path:

@@ -25,7 +25,8 @@ from typing import Final
 
 from rusd.config import Config
 from rusd.config.flags import DEFAULTS
-from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
+from rusd.diagnosis.findings import Finding
+from rusd.diagnosis.problems import Problem
 from rusd.maintenance.job import Job
 from rusd.maintenance.setting_table import (
     ARCHIVE_SETTINGS,
@@ -208,22 +209,15 @@ class ClusterSettings(Job):
         own = {name: value for name, value in self._chosen.items() if name not in stored}
         flags = differing_archive_flags(self._archive, Choices(own, self.archive_key_id))
         if flags and self._archive.url:
-            yield Finding(
-                DoctorCheck.BACKUP,
-                Severity.WARNING,
-                f"its {' and '.join(flags)} differs from the cluster's setting, and is ignored",
-                "Restart all members with the same archive flags",
+            yield Problem.ARCHIVE_FLAG_IGNORED.found(
+                f"its {' and '.join(flags)} differs from the cluster's setting, and is ignored"
             )
         for name, value in self._chosen.items():
             row = self._rows.row(name)
             is_default = value == self._default(SETTINGS[name])
             if row.origin == Setting.FLAGS and value != row.value and not is_default:
-                yield Finding(
-                    DoctorCheck.SETTINGS,
-                    Severity.WARNING,
-                    f"its --{name}={value} is ignored: the cluster's setting is {row.value}",
-                    f"Choose one of the two values with `rusd config set {name} VALUE`",
-                )
+                message = f"its --{name}={value} is ignored: the cluster's setting is {row.value}"
+                yield Problem.FLAG_IGNORED.found(message, subject=name, name=name)
 
     def _default(self, spec: SettingSpec) -> str:
         is_from_init = spec.name == RETENTION and self._flags.pki_dir

@@ -14,7 +14,7 @@ from enum import Enum, auto
 from functools import partial
 from typing import Final
 
-from rusd.maintenance.diagnostics import DoctorCheck, Finding
+from rusd.diagnosis.findings import DoctorCheck, Finding
 from rusd.node.leadership.policy import LeadershipPolicy
 from rusd.node.leadership.ranking import TransferReason
 from rusd.pb.rpc_pb2 import CORRUPT, NOSPACE

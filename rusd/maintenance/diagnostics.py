@@ -1,110 +1,14 @@
-"""The checks of `rusd doctor` and the findings that they produce.
-
-Each member runs the checks of its own disk and flags (`member_checks.py`) and sends the findings in
-its `Report`. `rusd doctor` adds the checks that compare members (`cluster_checks.py`).
-"""
+"""Runs the checks with which a member finds its own problems, for its `Report`."""
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from enum import StrEnum
-from typing import Final, Self
+from typing import Final
 
-from rusd.config.go_literals import format_name
-from rusd.pb import overview_pb2 as pb
-from rusd.pb.rpc_pb2 import Member
+from rusd.diagnosis.findings import DoctorCheck, Finding
 
 _DISK_TIMEOUT_S: Final = 0.5
 """How long a member's report waits for the checks that read a disk. A peer waits twice as long."""
-
-
-class DoctorCheck(StrEnum):
-    """The checks of `rusd doctor`, in report order. The values are stable IDs that scripts depend
-    on.
-    """
-
-    ENDPOINTS = "endpoints"
-    HISTORY = "history"
-    HASHES = "hashes"
-    CHECKSUMS = "checksums"
-    ALARMS = "alarms"
-    MEMBERS = "members"
-    QUORUM = "quorum"
-    VOTERS = "voters"
-    QUARANTINE = "quarantine"
-    RESTART = "restart"
-    REJOIN = "rejoin"
-    BOOTSTRAP_FLAGS = "bootstrap-flags"
-    PEER_URLS = "peer-urls"
-    LINKS = "links"
-    PEER_AUTH = "peer-auth"
-    CERTIFICATES = "certificates"
-    FSYNC = "fsync"
-    DISK_SPACE = "disk-space"
-    QUOTA = "quota"
-    CLOCKS = "clocks"
-    BACKUP = "backup"
-    STANDBY = "standby"
-    COMPACTION = "compaction"
-    SETTINGS = "settings"
-    UPGRADE = "upgrade"
-
-
-CLUSTER_CHECKS: Final = frozenset(
-    (
-        *(DoctorCheck.ENDPOINTS, DoctorCheck.HASHES, DoctorCheck.ALARMS, DoctorCheck.MEMBERS),
-        *(DoctorCheck.QUORUM, DoctorCheck.VOTERS, DoctorCheck.UPGRADE),
-    )
-)
-"""The checks that `rusd doctor` evaluates itself, from the status of the whole cluster. Any other
-check passes only if every member reports that it has run it.
-"""
-
-
-class Severity(StrEnum):
-    """The severity of a finding, from most to least urgent."""
-
-    CRITICAL = "critical"
-    """Data or availability is affected now."""
-    WARNING = "warning"
-    """The cluster works, but is at risk."""
-
-
-@dataclass(frozen=True, slots=True)
-class Finding:
-    """A problem that a `rusd doctor` check has found, with its severity and what to do about it.
-    `message` and `remedy` have no final period.
-    """
-
-    check: DoctorCheck
-    severity: Severity
-    message: str
-    remedy: str
-    member: str = ""
-    """The name (or hexadecimal ID) of the affected member; empty if the problem concerns the whole
-    cluster. A member's own checks also leave it empty, and `to_proto` fills it in.
-    """
-
-    def to_proto(self, reporter: str) -> pb.Finding:
-        """Converts the finding to protobuf, for a member's status report. `reporter` is that
-        member's name, which is used if the finding names no affected member.
-        """
-        return pb.Finding(
-            check=self.check.value,
-            severity=self.severity.value,
-            member=self.member or reporter,
-            message=self.message,
-            remedy=self.remedy,
-        )
-
-    @classmethod
-    def from_proto(cls, encoded: pb.Finding) -> Self:
-        """Converts a finding from protobuf. If its check is unknown because a newer version sent
-        it, the finding is assigned to `DoctorCheck.UPGRADE`.
-        """
-        check = next((each for each in DoctorCheck if each == encoded.check), DoctorCheck.UPGRADE)
-        severity = Severity.WARNING if encoded.severity == Severity.WARNING else Severity.CRITICAL
-        return cls(check, severity, encoded.message, encoded.remedy, encoded.member)
 
 
 class IncompleteCheckError(Exception):
@@ -171,8 +75,3 @@ class CheckRunner:
             return findings, incomplete | stalled
         disk_findings, disk_incomplete = disk_results.result()
         return findings + disk_findings, incomplete | disk_incomplete
-
-
-def display_name(member: Member) -> str:
-    """Returns the member's name for a message, or its hexadecimal ID if it has never started."""
-    return format_name(member.name) or f"{member.ID:x}"

@@ -1,25 +1,23 @@
-"""Logs each problem that `rusd doctor` can see, once when it begins and once when it ends.
+"""Logs each finding once when it begins and once when it ends, and shows it in a metric.
 
 Every member logs the findings of its own checks. The leader also logs those that compare members,
 such as a wrong clock, so that they appear in only one log.
 """
 
 import asyncio
-import re
+from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from typing import Final
 
-from rusd.maintenance.cluster_checks import check_prefix_quotas, diagnose
-from rusd.maintenance.diagnostics import CheckRunner, Finding
+from rusd.diagnosis.findings import Finding
+from rusd.maintenance.diagnostics import CheckRunner
 from rusd.maintenance.job import Job
 from rusd.pb.overview_pb2 import MembersResponse
-from rusd.pb.quota_pb2 import QuotaStatus
 from rusd.runtime.log import Logger
 from rusd.runtime.log.throttle import LogThrottle
+from rusd.runtime.metric_family import MetricFamily, gauge
 
 _POLL_INTERVAL_S: Final = 5.0
-_FIGURE: Final = re.compile(r"(?<![\w.:/-])\d[\d.]*")
-"""Matches a measurement in a message, but not the digits of a name, an address or a path."""
 
 
 class FindingLog(Job):
@@ -29,17 +27,15 @@ class FindingLog(Job):
         self,
         checks: CheckRunner,
         fetch_members: Callable[[], Awaitable[MembersResponse]],
-        read_quotas: Callable[[], Awaitable[Sequence[QuotaStatus]]],
+        check_quotas: Callable[[], Awaitable[Sequence[Finding]]],
         is_leader: Callable[[], bool],
         log: Logger,
     ) -> None:
-        """`fetch_members` and `read_quotas` return the status of all members and of all prefix
-        quotas, as `rusd doctor` gets them.
-        """
+        """`fetch_members` returns the response of `Overview.Members`."""
         super().__init__()
         self._checks = checks
         self._fetch_members = fetch_members
-        self._read_quotas = read_quotas
+        self._check_quotas = check_quotas
         self._is_leader = is_leader
         self._log = log
         self._own = _ChangeLog(log)
@@ -54,12 +50,18 @@ class FindingLog(Job):
             # The next leader reports the problems that remain.
             self._cluster = _ChangeLog(self._log)
             return
-        # A leader without a quorum steps down, and logs that itself.
-        diagnosis = diagnose({"": view}, {}, has_read=True)
-        reported = {each.message for state in view.members for each in state.report.findings}
-        findings = [each for each in diagnosis.findings if each.message not in reported]
-        findings += check_prefix_quotas(await self._read_quotas())
-        self._cluster.update(findings, diagnosis.incomplete)
+        reported = {Finding.from_proto(x).key for y in view.members for x in y.report.findings}
+        findings = [x for x in map(Finding.from_proto, view.findings) if x.key not in reported]
+        incomplete = [check for check, reason in view.checks.items() if reason]
+        self._cluster.update([*findings, *await self._check_quotas()], incomplete)
+
+    def metrics(self) -> list[MetricFamily]:
+        def count() -> Counter[tuple[str, ...]]:
+            logged = *self._own.logged.values(), *self._cluster.logged.values()
+            return Counter((each.id, each.severity.value) for each in logged)
+
+        description = "The findings of `rusd doctor` that this member reports, by ID and severity."
+        return [gauge("rusd_findings", description, count, ("id", "severity"))]
 
 
 class _ChangeLog:
@@ -70,25 +72,23 @@ class _ChangeLog:
     def __init__(self, log: Logger) -> None:
         self._throttle = LogThrottle(log, asyncio.get_running_loop().time)
         self._previous: Collection[tuple[str, ...]] = ()
-        self._logged: dict[tuple[str, ...], Finding] = {}
+        self.logged: dict[tuple[str, ...], Finding] = {}
 
     def update(self, findings: Iterable[Finding], incomplete: Collection[str]) -> None:
         """Takes the result of a poll. The problems of an `incomplete` check may still exist."""
-        found = {
-            (each.check, each.severity, each.member, _FIGURE.sub("", each.message)): each
-            for each in findings
-        }
-        for key, each in list(self._logged.items()):
+        found = {(each.severity.value, *each.key): each for each in findings}
+        for key, each in list(self.logged.items()):
             if not (key in found or key in self._previous or each.check in incomplete):
-                del self._logged[key]
+                del self.logged[key]
                 text = f"no longer the case: {_describe(each)}"
-                self._throttle.end_condition(key, text, check=each.check)
+                self._throttle.end_condition(key, text, id=each.id, check=each.check)
         for key, each in found.items():
             if key in self._previous:
-                self._logged[key] = each
+                self.logged[key] = each
                 self._throttle.lasting_condition(
                     key,
                     _describe(each),
+                    id=each.id,
                     check=each.check,
                     severity=each.severity,
                     remedy=each.remedy,

@@ -14,10 +14,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from rusd.maintenance.corruption_check import find_corrupt_members
-from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
+from rusd.diagnosis.findings import Finding
+from rusd.diagnosis.hashes import find_corrupt_members
+from rusd.diagnosis.problems import Problem
 from rusd.maintenance.job import MemberJob, Parts
-from rusd.maintenance.summary_check import MISMATCH_ADVICE, stop_as_corrupt
+from rusd.maintenance.summary_check import stop_as_corrupt
 from rusd.mvcc.store.errors import BackendError, KeyspaceError
 from rusd.mvcc.store.hashing import hash_keys
 from rusd.node.linearizable_read import UNCONFIRMED_READ_ERRORS
@@ -57,7 +58,7 @@ class HashChecker(MemberJob):
         for member in self._differing:
             if member in self._membership.members:
                 message = f"member {member:x} has other keys or values, by their hash"
-                yield Finding(DoctorCheck.CHECKSUMS, Severity.CRITICAL, message, MISMATCH_ADVICE)
+                yield Problem.DATA_DIFFERS.found(message, subject=f"hash of {member:x}")
 
     async def _compare_when_due(self) -> None:
         if self._loop.time() >= self._due_at or self._confirmed_database != self._engine.path:

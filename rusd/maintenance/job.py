@@ -11,7 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from rusd.config import Config
-from rusd.maintenance.diagnostics import Finding, FindingSource
+from rusd.diagnosis.findings import Finding
+from rusd.maintenance.diagnostics import FindingSource
 from rusd.node.environment import Environment
 from rusd.node.error_reporter import CorruptionReporter
 from rusd.node.leadership.links import LinkMonitor

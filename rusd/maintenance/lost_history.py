@@ -4,18 +4,10 @@ The archive extension finds and commits the proof (`rusd.extensions.archive.witn
 on it, so that members without that extension stop serving too.
 """
 
-from typing import Final
-
 from rusd.node.replica import Replica
 from rusd.pb.archive_pb2 import Settings, Timeline
 from rusd.runtime.shell import quote_word
 from rusd.statemachine.archive import SETTINGS_ROW, TIMELINE_ROW, ArchiveRows
-
-LOST_HISTORY_REMEDY: Final = (
-    "Restore all members with that command. To give up those changes, restart one member with"
-    " --force-new-cluster instead. If this cluster is a copy, restart its members with"
-    " --archive-url=none. See docs/operations/archive.md"
-)
 
 
 def describe_lost_history(rows: ArchiveRows, replica: Replica) -> str:

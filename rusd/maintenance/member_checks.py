@@ -6,7 +6,6 @@ arguments.
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from dataclasses import replace
 from functools import lru_cache, partial
 from math import inf
 from pathlib import Path
@@ -16,22 +15,15 @@ from rusd.auth.store import AuthStore
 from rusd.config import Config, ConfigError
 from rusd.config.file import read_entries
 from rusd.config.url import is_loopback_host
+from rusd.diagnosis.findings import DoctorCheck, Finding, Severity, display_name
+from rusd.diagnosis.problems import Problem, machine_dir
 from rusd.maintenance.cluster_settings import ClusterSettings
-from rusd.maintenance.diagnostics import (
-    DiskReadingSource,
-    DoctorCheck,
-    Finding,
-    FindingSource,
-    IncompleteCheckError,
-    Severity,
-    display_name,
-)
+from rusd.maintenance.diagnostics import DiskReadingSource, FindingSource, IncompleteCheckError
 from rusd.maintenance.job import Job, MemberJob, Parts
 from rusd.maintenance.revision_times import RevisionTimeIndex
 from rusd.maintenance.space_quota import NEAR_QUOTA_FRACTION, SpaceQuotaMonitor
 from rusd.mvcc.store.keyspace import Keyspace
-from rusd.node.divergence import divergence_advice as divergence_remedy
-from rusd.node.divergence import divergence_reason
+from rusd.node.divergence import divergence_finding
 from rusd.node.leadership.links import LinkMonitor
 from rusd.node.role import ClusterRole
 from rusd.peers.keys import KeyRing
@@ -68,7 +60,7 @@ class MemberChecks(MemberJob):
         now = self._environment.time
         settings = self._settings
         return [
-            partial(check_history, self._replica.raw, membership),
+            partial(check_history, self._replica.raw, membership, self._data_dir),
             DiskReadingSource(DoctorCheck.QUARANTINE, partial(check_quarantine, config)),
             DiskReadingSource(DoctorCheck.RESTART, partial(check_config_file, config)),
             partial(check_fsync_flag, config),
@@ -102,11 +94,11 @@ class CertificateChecks(Job):
         tls = self._tls
         if tls.expiry is None:
             return []
+        overdue = partial(tls.expiry.overdue, self._lifetime_s)
         return [
-            partial(check_certificates, tls.expiry.expiring),
-            partial(check_own_renewals, partial(tls.expiry.overdue, self._lifetime_s)),
-            partial(check_ca_renewals, tls.ca_problems),
-            partial(check_tls_reloads, tls.reload_errors),
+            partial(check_certificates, Problem.CERTIFICATE_EXPIRES, tls.expiry.expiring),
+            partial(check_certificates, Problem.RENEWAL_OVERDUE, overdue),
+            partial(check_tls_files, tls),
         ]
 
     def metrics(self) -> list[MetricFamily]:
@@ -127,19 +119,14 @@ class CertificateChecks(Job):
         ]
 
 
-def check_history(raw: RawNode, membership: Membership) -> Iterator[Finding]:
+def check_history(raw: RawNode, membership: Membership, data_dir: Path) -> Iterator[Finding]:
     """Yields a `rusd doctor` finding for each member known to have stopped because its Raft log
     diverges from the cluster's: this member or, on the leader, its followers.
     """
     for member_id, divergence in raw.divergences_by_member.items():
         member = membership.members.get(member_id)
-        yield Finding(
-            DoctorCheck.HISTORY,
-            Severity.CRITICAL,
-            f"stopped serving because of a history conflict: {divergence_reason(divergence)}",
-            divergence_remedy(divergence),
-            f"{member_id:x}" if member is None else display_name(member),
-        )
+        name = f"{member_id:x}" if member is None else display_name(member)
+        yield divergence_finding(divergence, name, membership.local_id, data_dir)
 
 
 def _directories(config: Config) -> list[Path]:
@@ -157,13 +144,7 @@ def check_quarantine(config: Config) -> Iterator[Finding]:
     except OSError as error:
         raise IncompleteCheckError(DoctorCheck.QUARANTINE, str(error)) from None
     for path in sorted(paths):
-        yield Finding(
-            DoctorCheck.QUARANTINE,
-            Severity.WARNING,
-            f"quarantined data is in {path}",
-            "It may hold writes that the cluster lacks. Find the cause in the member's log, then "
-            "move the directory elsewhere, or delete it if you are sure that it is not needed",
-        )
+        yield Problem.QUARANTINED_DATA.found(f"quarantined data is in {path}", subject=path)
 
 
 def check_config_file(config: Config) -> Iterator[Finding]:
@@ -175,10 +156,7 @@ def check_config_file(config: Config) -> Iterator[Finding]:
     except (ConfigError, OSError):
         return  # `LockoutChecks` reports such a file, with which the member would not start
     for notice in notices:
-        remedy = (
-            "Correct the key and restart the member, or remove it. `rusd --help-all` lists them"
-        )
-        yield Finding(DoctorCheck.RESTART, Severity.WARNING, notice, remedy)
+        yield Problem.UNKNOWN_CONFIG_KEY.found(notice, subject=notice)
 
 
 @lru_cache(maxsize=1)
@@ -190,11 +168,8 @@ def _ignored_keys(path: str, _content: bytes) -> list[str]:
 def check_fsync_flag(config: Config) -> Iterator[Finding]:
     """Reports disabled WAL fsync."""
     if config.unsafe_no_fsync:
-        yield Finding(
-            DoctorCheck.FSYNC,
-            Severity.WARNING,
-            "WAL fsync is disabled, so a power failure loses acknowledged writes",
-            "Remove --unsafe-no-fsync",
+        yield Problem.FSYNC_DISABLED.found(
+            "WAL fsync is disabled, so a power failure loses acknowledged writes"
         )
 
 
@@ -205,12 +180,11 @@ def check_space_quota(quota: SpaceQuotaMonitor, role: ClusterRole) -> Iterator[F
         return
     usage = f"the database uses {size / quota.quota_bytes:.0%} of its quota"
     where = " on the source" if role.is_standby else ""
-    remedy = f"Delete keys and compact{where}, or raise quota-backend-bytes with `rusd config set`"
     if excess := quota.excess_bytes():
         message = f"{usage}; {excess / (1 << 20):.1f} MiB must be freed before writes resume"
-        yield Finding(DoctorCheck.QUOTA, Severity.CRITICAL, message, remedy)
+        yield Problem.SPACE_QUOTA.found(message, severity=Severity.CRITICAL, where=where)
     else:
-        yield Finding(DoctorCheck.QUOTA, Severity.WARNING, f"{usage}; writes stop at 100%", remedy)
+        yield Problem.SPACE_QUOTA.found(f"{usage}; writes stop at 100%", where=where)
 
 
 def check_compaction(
@@ -242,12 +216,8 @@ def check_compaction(
         ):
             return
         evidence = "no client has compacted the revisions that are older than a day"
-    yield Finding(
-        DoctorCheck.COMPACTION,
-        Severity.WARNING,
-        f"auto-compaction is off and {evidence}, so the database grows until it reaches its quota",
-        "Run `rusd config set auto-compaction-retention 1h` to keep one hour of history, unless "
-        "kube-apiserver uses this cluster: that starts to compact within ten minutes",
+    yield Problem.NO_COMPACTION.found(
+        f"auto-compaction is off and {evidence}, so the database grows until it reaches its quota"
     )
 
 
@@ -256,12 +226,9 @@ def check_bootstrap_flags(config: Config, membership: Membership) -> Iterator[Fi
     return in another role.
     """
     if membership.is_read_replica and not config.read_replica:
-        yield Finding(
-            DoctorCheck.BOOTSTRAP_FLAGS,
-            Severity.WARNING,
+        yield Problem.READ_REPLICA_FLAG_MISSING.found(
             "it is a read replica, but its flags do not say so: if it were removed and joined "
-            "again, it could become a voter",
-            "Add --read-replica and --join to its flags",
+            "again, it could become a voter"
         )
     others = [each for each in membership.members.values() if membership.local_id != each.ID]
     # With discovery, --initial-cluster is empty, so there are no peer URLs to check.
@@ -283,9 +250,7 @@ def check_bootstrap_flags(config: Config, membership: Membership) -> Iterator[Fi
             "--initial-cluster has no peer URL of another current member: after a disk loss it "
             "would not find this cluster"
         )
-    urls = quote_word(",".join(current))
-    remedy = f"Add --join={urls} to its flags, or list all members in --initial-cluster"
-    yield Finding(DoctorCheck.BOOTSTRAP_FLAGS, Severity.WARNING, message, remedy)
+    yield Problem.PEERS_NOT_NAMED.found(message, urls=quote_word(",".join(current)))
 
 
 def check_peer_urls(
@@ -297,38 +262,23 @@ def check_peer_urls(
         return
     registered = ", ".join(own.peerURLs)
     flags = sorted(url.text for url in config.initial_advertise_peer_urls)
+    id_ = f"{own.ID:x}"
+    machine = machine_dir(config.pki_dir)
     if config.has_explicit_peer_urls and flags != sorted(own.peerURLs):
-        remedy = (
-            "Correct --initial-advertise-peer-urls or, while the cluster has a quorum, run "
-            "`rusd ctl member update`"
-        )
-        if config.pki_dir:
-            address = quote_word(config.initial_advertise_peer_urls[0].host)
-            remedy = f"Run `rusd move --address {address}` on that machine"
-        yield Finding(
-            DoctorCheck.PEER_URLS,
-            Severity.WARNING,
+        message = (
             f"its flags advertise the peer URL {', '.join(flags)}, but it is registered with "
-            f"{registered}: it cannot rejoin after a disk loss",
-            remedy,
+            f"{registered}: it cannot rejoin after a disk loss"
         )
+        host = config.initial_advertise_peer_urls[0].host
+        yield Problem.PEER_URL_DIFFERS.found(
+            message, id=id_, urls=",".join(flags), address=host, machine=machine
+        )
+    message = f"other members cannot connect to it at {registered}"
     if peers.is_undialable and (failure := peers.tls_failure()):
-        yield Finding(
-            DoctorCheck.CERTIFICATES,
-            Severity.WARNING,
-            f"other members cannot connect to it at {registered}: {failure}",
-            "Correct the peer certificates or the peer CA files; they are reloaded without a "
-            "restart",
-        )
+        yield Problem.PEERS_REJECT_CERTIFICATE.found(f"{message}: {failure}")
     elif peers.is_undialable:
-        yield Finding(
-            DoctorCheck.PEER_URLS,
-            Severity.WARNING,
-            f"other members cannot connect to it at {registered}; two members with this problem "
-            "cannot communicate",
-            "Open the port or, while the cluster has a quorum, correct the URL with "
-            "`rusd ctl member update`",
-        )
+        message += "; two members with this problem cannot communicate"
+        yield Problem.PEER_URL_UNREACHABLE.found(message, id=id_, address="HOST", machine=machine)
 
 
 def check_links(
@@ -345,21 +295,16 @@ def check_links(
             if id_ in round_trips_s or links.is_stalled(id_):
                 disconnected.append(display_name(member))
         elif links.is_stalled(id_):
-            yield Finding(
-                DoctorCheck.LINKS,
-                Severity.CRITICAL,
+            yield Problem.LINK_STALLED.found(
                 f"its link to {display_name(member)} is stalled: it is connected, but log entries "
                 f"do not arrive within {links.stall_timeout_s:g} s",
-                "Check the path's MTU, packet loss and bandwidth",
+                subject=id_,
             )
         elif round_trips_s.get(id_, 0.0) > config.heartbeat_interval + links.local_delay_s:
-            yield Finding(
-                DoctorCheck.LINKS,
-                Severity.WARNING,
+            yield Problem.LINK_SLOW.found(
                 f"its link to {display_name(member)} is slow: a round trip takes "
                 f"{round_trips_s[id_] * 1000:.0f} ms",
-                "Check the network and that member's load. If the distance explains it, raise "
-                "--heartbeat-interval to the round-trip time, and --election-timeout in proportion",
+                subject=id_,
             )
     if disconnected:
         raise IncompleteCheckError(DoctorCheck.LINKS, f"no connection to {', '.join(disconnected)}")
@@ -382,41 +327,28 @@ def check_peer_auth(config: Config, auth: AuthStore, keys: KeyRing) -> Iterator[
         if not ((url.is_secure and verifies_peers) or url.is_unix or is_loopback_host(url.host))
     ]
     if exposed:
-        yield Finding(
-            DoctorCheck.PEER_AUTH,
-            Severity.WARNING,
+        yield Problem.PEER_PORT_OPEN.found(
             f"clients must authenticate, but the peer port ({', '.join(exposed)}) is "
             "unauthenticated: anyone who can reach it can read and change all data",
-            f"{'Finalize the upgrade' if auth.enabled else 'Enable authentication'}, or use https "
-            "peer URLs with --peer-trusted-ca-file and --peer-cert-allowed-cn",
+            step="Finalize the upgrade" if auth.enabled else "Enable authentication",
         )
 
 
-def check_certificates(expiring: Callable[[], Iterable[tuple[str, bool]]]) -> Iterator[Finding]:
-    """Yields a `rusd doctor` finding for each TLS certificate that has expired or expires soon.
-    `expiring` returns a pair for each: a message, and whether it has already expired.
+def check_certificates(
+    problem: Problem, expiring: Callable[[], Iterable[tuple[str, str, bool]]]
+) -> Iterator[Finding]:
+    """Reports the certificates that `expiring` returns: each file, a message, and whether it has
+    already expired.
     """
-    for message, has_expired in expiring():
+    for file, message, has_expired in expiring():
         severity = Severity.CRITICAL if has_expired else Severity.WARNING
-        remedy = "Renew the certificate; the file is reloaded without a restart"
-        yield Finding(DoctorCheck.CERTIFICATES, severity, message, remedy)
+        yield problem.found(message, subject=file, severity=severity)
 
 
-def check_own_renewals(overdue: Callable[[], Iterable[tuple[str, bool]]]) -> Iterator[Finding]:
-    """Like `check_certificates`, for the certificates that the member renews by itself."""
-    remedy = "Correct what the member's log says about its certificates. It keeps trying"
-    return (replace(each, remedy=remedy) for each in check_certificates(overdue))
-
-
-def check_ca_renewals(problems: Callable[[], Iterable[str]]) -> Iterator[Finding]:
-    """Yields a `rusd doctor` finding for each of the `problems` that a renewed CA causes."""
-    for message in problems():
-        yield Finding(DoctorCheck.CERTIFICATES, Severity.WARNING, message, CA_RENEWAL_ADVICE)
-
-
-def check_tls_reloads(errors: Callable[[], Iterable[str]]) -> Iterator[Finding]:
-    """Yields a `rusd doctor` finding for each of the `errors` of reloading a changed TLS file."""
-    for error in errors():
+def check_tls_files(tls: TlsEndpoints) -> Iterator[Finding]:
+    """Reports what a renewed CA has broken, and the changed files that could not be reloaded."""
+    for message in tls.ca_problems():
+        yield Problem.CA_RENEWED.found(message, subject=message, advice=CA_RENEWAL_ADVICE)
+    for error in tls.reload_errors():
         message = f"it still uses the previous contents of its changed TLS files: {error}"
-        remedy = "Correct the file, which is then reloaded. Do not restart the member before that"
-        yield Finding(DoctorCheck.CERTIFICATES, Severity.WARNING, message, remedy)
+        yield Problem.TLS_FILE_UNUSABLE.found(message, subject=error)

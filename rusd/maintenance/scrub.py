@@ -6,7 +6,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from rusd.maintenance.diagnostics import DoctorCheck, Finding, IncompleteCheckError
+from rusd.diagnosis.findings import DoctorCheck, Finding
+from rusd.maintenance.diagnostics import IncompleteCheckError
 from rusd.maintenance.job import Job
 from rusd.mvcc.store.errors import BackendError, BackendIOError, CorruptBackendError
 from rusd.node.environment import Environment

@@ -19,12 +19,13 @@ import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from typing import Final
 
 from rusd.config import Config
 from rusd.config.url import parse_url
-from rusd.maintenance.diagnostics import DoctorCheck, Finding, FindingSource, Severity, display_name
+from rusd.diagnosis.findings import Finding, Severity, display_name
+from rusd.diagnosis.problems import Problem
+from rusd.maintenance.diagnostics import FindingSource
 from rusd.maintenance.job import Job
 from rusd.pb.rpc_pb2 import Member
 from rusd.peers.bootstrap_client import try_handshake
@@ -43,8 +44,6 @@ _POLL_INTERVAL_S: Final = 1.0
 _PROBE_INTERVAL_S: Final = 60.0
 """How often a member is probed in any case, because its files may have changed."""
 _FAILED_PROBE_INTERVAL_S: Final = 5.0
-
-_finding = partial(Finding, DoctorCheck.CERTIFICATES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,8 +183,7 @@ class TrustMonitor(Job):
 
     def _check_files(self) -> Iterator[Finding]:
         for problem in self._own_problems():
-            remedy = "Issue a new certificate; the file is reloaded without a restart"
-            yield _finding(Severity.WARNING, problem, remedy)
+            yield Problem.PEER_CERTIFICATE_UNFIT.found(problem, subject=problem)
 
     def _own_problems(self) -> list[str]:
         own = self._membership.members.get(self._membership.local_id)
@@ -207,26 +205,24 @@ class TrustMonitor(Job):
             message = f"it cannot open a new connection to {name}: {probe.error}"
             severity = Severity.WARNING if member.isLearner else Severity.CRITICAL
             if probe.failed_with(CertificateRevokedError):
-                remedy = "Issue a new certificate for that member, or remove it from the cluster"
-                yield _finding(severity, message, remedy)
+                yield Problem.PEER_CERTIFICATE_REVOKED.found(
+                    message, subject=name, severity=severity
+                )
             elif id_ in self._removed_cas and not member.isLearner:
                 yield self._removed_ca_finding(member)
             elif probe.failed_with(TlsHandshakeError):
-                remedy = (
-                    "Correct the peer certificates or the peer CA files of the two members; the "
-                    f"log of {name} may say more. Do not restart either before that"
+                message += " (a TLS or certificate problem)"
+                yield Problem.PEER_HANDSHAKE_FAILS.found(
+                    message, subject=name, severity=severity, name=name
                 )
-                yield _finding(severity, f"{message} (a TLS or certificate problem)", remedy)
 
     def _removed_ca_finding(self, member: Member) -> Finding:
-        return _finding(
-            Severity.CRITICAL,
+        return Problem.PEER_CA_REMOVED.found(
             f"the certificate of {display_name(member)} depends on the CA "
             f"{self._removed_cas[member.ID]}, which is no longer in "
             f"{self._settings.trusted_ca_file}: its links are kept, but a restart or a network "
             "interruption would cut that voter off",
-            "Append the CA to that file again until the voter has a new certificate, and restart "
-            "no member before that. To cut the voter off, revoke its certificate or remove it",
+            subject=display_name(member),
         )
 
 

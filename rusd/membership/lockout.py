@@ -17,23 +17,15 @@ from rusd.auth.token_provider import parse_auth_token_flag
 from rusd.config import Config, ConfigError, load
 from rusd.config.go_literals import format_name
 from rusd.config.root_password import read_root_password
-from rusd.maintenance.diagnostics import (
-    DiskReadingSource,
-    DoctorCheck,
-    Finding,
-    FindingSource,
-    Severity,
-)
+from rusd.diagnosis.findings import DoctorCheck, Finding
+from rusd.diagnosis.problems import Problem
+from rusd.maintenance.diagnostics import DiskReadingSource, FindingSource
 from rusd.maintenance.job import MemberJob, Parts
 from rusd.membership.credentials import admin_hash, hash_password, rejoin_login, salt_of
 from rusd.membership.local import read_private_key
 from rusd.peers.keys import is_secure
 from rusd.peers.protocol import PeerMethod
 
-REJOIN_REMEDY: Final = (
-    "Put the current root password into the file of --root-password-file. Or use peer certificates "
-    "that no client can have, and name them in --peer-cert-allowed-cn"
-)
 _TOKEN_KEY_FILE: Final = re.compile(r",(?:pub|priv)-key=([^,]*)")
 
 
@@ -79,19 +71,13 @@ class LockoutChecks(MemberJob):
             self._load_settings()
             key = read_private_key(self._data_dir)
         except (ConfigError, TokenOptionsError, OSError) as error:
-            yield Finding(
-                DoctorCheck.RESTART,
-                Severity.WARNING,
-                f"it would not start with the files that are on its disk now: {error}",
-                "Correct the file. Do not restart the member before that",
+            yield Problem.UNUSABLE_FILES.found(
+                f"it would not start with the files that are on its disk now: {error}"
             )
             return
         if key != self._keys.private_key and self._keys.is_required and self._needs_password():
-            yield Finding(
-                DoctorCheck.RESTART,
-                Severity.WARNING,
-                "its key file is missing or changed, so the others would reject it after a restart",
-                "Restart it while the others have a quorum. With the root password, it rejoins",
+            yield Problem.MEMBER_KEY_CHANGED.found(
+                "its key file is missing or changed, so the others would reject it after a restart"
             )
 
     def _load_settings(self) -> None:
@@ -112,7 +98,7 @@ class LockoutChecks(MemberJob):
         if obstacle := self._find_rejoin_obstacle():
             when = "" if self._keys.is_required else "once the upgrade is finalized, "
             message = f"{when}it would be unable to rejoin if it lost its disk: {obstacle}"
-            yield Finding(DoctorCheck.REJOIN, Severity.WARNING, message, REJOIN_REMEDY)
+            yield Problem.CANNOT_REJOIN.found(message)
 
     def _needs_password(self) -> bool:
         """Returns whether the member has peers that would not admit it by its certificate."""

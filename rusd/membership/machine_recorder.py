@@ -8,7 +8,8 @@ from typing import Final
 
 from rusd.config import Config
 from rusd.config.machine import read_machine, retire_machine, update_machine
-from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
+from rusd.diagnosis.findings import Finding
+from rusd.diagnosis.problems import Problem
 from rusd.maintenance.job import MemberJob, Parts
 from rusd.membership.probe import sorted_peer_urls
 from rusd.membership.reconfiguration import MembershipChanger
@@ -114,8 +115,7 @@ class MachineRecorder(MemberJob):
 
     def findings(self) -> Iterator[Finding]:
         if self._error:
-            remedy = "Make its --pki-dir writable; the member keeps trying"
-            yield Finding(DoctorCheck.RESTART, Severity.WARNING, self._error, remedy)
+            yield Problem.PKI_DIR_UNWRITABLE.found(self._error)
 
     def retire(self, then: Callable[[], None]) -> None:
         """Records that the cluster has removed this machine's member, and calls `then`."""

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterator, Sequence
 
-from rusd.maintenance.diagnostics import DoctorCheck
+from rusd.diagnosis.findings import DoctorCheck
 from rusd.pb.overview_pb2 import MemberState
 from rusd.runtime.feature_levels import RELEASE_BY_LEVEL
 from rusd.runtime.time_format import format_time_span

@@ -5,24 +5,15 @@ restarts it in a loop. `rusd.membership.monitor` decides whether and how the mem
 """
 
 from pathlib import Path
-from typing import Final
 
+from rusd.diagnosis.findings import Finding
+from rusd.diagnosis.problems import Problem
 from rusd.node.errors import DivergedError
 from rusd.node.linearizable_read import ReadIndexBatcher
 from rusd.node.proposer import Proposer
 from rusd.raft.message import Divergence
 from rusd.runtime.log import Logger
 from rusd.storage.quarantine import write_divergence
-
-_ADVICE_ON_LOSS: Final = (
-    "With --auto-rejoin, the member is replaced automatically. Otherwise stop it, move its data "
-    "directory away, and start it again: see docs/operations/disaster-recovery.md"
-)
-_ADVICE_ON_CONFLICT: Final = (
-    "Keep its data directory, which may hold the only copy of acknowledged writes. Compare the "
-    "histories with `rusd conflict show`, and choose one with `rusd conflict resolve`: see "
-    "docs/operations/disaster-recovery.md"
-)
 
 
 def report_divergence(
@@ -58,7 +49,7 @@ def report_divergence(
             "peer-id": f"{divergence.leader:x}",
             "index": divergence.index,
             "reason": divergence_reason(divergence),
-            "advice": divergence_advice(divergence),
+            "advice": divergence_finding(divergence, "", local_id, data_dir).remedy,
         },
     )
 
@@ -76,6 +67,11 @@ def divergence_reason(divergence: Divergence) -> str:
     )
 
 
-def divergence_advice(divergence: Divergence) -> str:
-    """Returns what an operator should do about a diverged member."""
-    return _ADVICE_ON_LOSS if divergence.is_loss else _ADVICE_ON_CONFLICT
+def divergence_finding(divergence: Divergence, name: str, local_id: int, data_dir: Path) -> Finding:
+    """Returns the finding of the member `local_id`, whose directory is `data_dir`, about the
+    diverged member with this `name`.
+    """
+    problem = Problem.LOG_LOST if divergence.is_loss else Problem.LOG_DIVERGED
+    message = f"stopped serving because of a history conflict: {divergence_reason(divergence)}"
+    directory = data_dir.absolute() if divergence.member == local_id else "DIR"
+    return problem.found(message, name, data_dir=directory)

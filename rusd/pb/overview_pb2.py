@@ -11,52 +11,55 @@ from google.protobuf.internal import builder as _builder
 
 
 
+from rusd.pb import finding_pb2 as finding__pb2
 from rusd.pb import rpc_pb2 as rpc__pb2
 from rusd.pb import settings_pb2 as settings__pb2
 from rusd.pb import standby_pb2 as standby__pb2
 
 
-DESCRIPTOR = POOL.AddSerializedFile(b'\n\x0eoverview.proto\x12\x04rusd\x1a\trpc.proto\x1a\x0esettings.proto\x1a\rstandby.proto\"\x10\n\x0eMembersRequest\"\xd1\x01\n\x0fMembersResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\"\n\x07members\x18\x02 \x03(\x0b\x32\x11.rusd.MemberState\x12)\n\x06\x61larms\x18\x03 \x03(\x0b\x32\x19.etcdserverpb.AlarmMember\x12\r\n\x05level\x18\x04 \x01(\r\x12\x11\n\tnext_step\x18\x05 \x01(\t\x12\x1f\n\x08\x66indings\x18\x06 \x03(\x0b\x32\r.rusd.Finding\"\x14\n\x12\x44iagnosticsRequest\"}\n\x13\x44iagnosticsResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x10\n\x08settings\x18\x02 \x01(\t\x12\x0b\n\x03log\x18\x03 \x01(\x0c\x12\x19\n\x11\x64ropped_log_lines\x18\x04 \x01(\x04\")\n\x15\x41\x64\x64ReadReplicaRequest\x12\x10\n\x08peerURLs\x18\x01 \x03(\t\"\x11\n\x0f\x46inalizeRequest\"O\n\x10\x46inalizeResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\r\n\x05level\x18\x02 \x01(\r\"\xa4\x01\n\x0bMemberState\x12$\n\x06member\x18\x01 \x01(\x0b\x32\x14.etcdserverpb.Member\x12,\n\x06status\x18\x02 \x01(\x0b\x32\x1c.etcdserverpb.StatusResponse\x12\r\n\x05\x65rror\x18\x03 \x01(\t\x12\x14\n\x0crusd_version\x18\x04 \x01(\t\x12\x1c\n\x06report\x18\x05 \x01(\x0b\x32\x0c.rusd.Report\".\n\x10RemediationEvent\x12\x0c\n\x04time\x18\x01 \x01(\x03\x12\x0c\n\x04text\x18\x02 \x01(\t\"m\n\x08\x45lection\x12\x0c\n\x04time\x18\x01 \x01(\x03\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x0e\n\x06leader\x18\x03 \x01(\x04\x12\x10\n\x08previous\x18\x04 \x01(\x04\x12\x13\n\x0bis_transfer\x18\x05 \x01(\x08\x12\x0e\n\x06reason\x18\x06 \x01(\t\"[\n\x07\x46inding\x12\r\n\x05\x63heck\x18\x01 \x01(\t\x12\x10\n\x08severity\x18\x02 \x01(\t\x12\x0e\n\x06member\x18\x03 \x01(\t\x12\x0f\n\x07message\x18\x04 \x01(\t\x12\x0e\n\x06remedy\x18\x05 \x01(\t\"\xa8\x06\n\x06Report\x12\x15\n\x0crusd_version\x18\xe8\x07 \x01(\t\x12\x0e\n\x05level\x18\xe9\x07 \x01(\r\x12\x15\n\x0c\x66inalizes_in\x18\xea\x07 \x01(\r\x12-\n\x0cremediations\x18\xeb\x07 \x03(\x0b\x32\x16.rusd.RemediationEvent\x12 \n\x08\x66indings\x18\xf2\x07 \x03(\x0b\x32\r.rusd.Finding\x12\x0f\n\x06\x63hecks\x18\xf3\x07 \x03(\t\x12\r\n\x04time\x18\xed\x07 \x01(\x03\x12\x14\n\x0blast_backup\x18\xee\x07 \x01(\x03\x12\x1f\n\x07\x61rchive\x18\xef\x07 \x01(\x0b\x32\r.rusd.Archive\x12\x14\n\x0binterpreted\x18\xf0\x07 \x01(\x08\x12-\n\x07standby\x18\xf4\x07 \x01(\x0b\x32\x1b.rusdstandby.StatusResponse\x12\"\n\telections\x18\xf5\x07 \x03(\x0b\x32\x0e.rusd.Election\x12\x44\n\x14\x64isconnected_seconds\x18\xf6\x07 \x03(\x0b\x32%.rusd.Report.DisconnectedSecondsEntry\x12\x17\n\x0euptime_seconds\x18\xf7\x07 \x01(\x01\x12\x19\n\x10loop_cpu_seconds\x18\xf8\x07 \x01(\x01\x12\x15\n\x0cmemory_bytes\x18\xf9\x07 \x01(\x04\x12\x1b\n\x12memory_limit_bytes\x18\xfa\x07 \x01(\x04\x12\x13\n\nextensions\x18\xfb\x07 \x03(\t\x12>\n\x11incomplete_checks\x18\xfc\x07 \x03(\x0b\x32\".rusd.Report.IncompleteChecksEntry\x12\x14\n\x0binstance_id\x18\xfd\x07 \x01(\x06\x12\x1b\n\x12\x63\x65rtificate_expiry\x18\xfe\x07 \x01(\x03\x12$\n\x0cown_settings\x18\xff\x07 \x03(\x0b\x32\r.rusd.Setting\x1a:\n\x18\x44isconnectedSecondsEntry\x12\x0b\n\x03key\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\x01:\x02\x38\x01\x1a\x37\n\x15IncompleteChecksEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xe1\x02\n\x07\x41rchive\x12\x0b\n\x03url\x18\x01 \x01(\t\x12\x16\n\x0e\x63omplete_until\x18\x02 \x01(\x03\x12\r\n\x05since\x18\x03 \x01(\x03\x12\x0c\n\x04size\x18\x04 \x01(\x03\x12\"\n\x15recovery_point_age_ms\x18\x05 \x01(\x04H\x00\x88\x01\x01\x12\x0f\n\x07\x66\x61ilure\x18\x06 \x01(\t\x12\x16\n\x0emember_failure\x18\x07 \x01(\t\x12\x10\n\x08timeline\x18\x08 \x01(\t\x12\r\n\x05index\x18\t \x01(\x04\x12\x10\n\x08revision\x18\n \x01(\x03\x12\x19\n\x0c\x63heck_age_ms\x18\x0b \x01(\x04H\x01\x88\x01\x01\x12\x11\n\tlast_base\x18\x0c \x01(\x03\x12\x11\n\tencrypted\x18\r \x01(\x08\x12\x14\n\x0cunrestorable\x18\x0e \x01(\x08\x12\x12\n\nneeds_base\x18\x0f \x01(\x08\x42\x18\n\x16_recovery_point_age_msB\x0f\n\r_check_age_ms2\x91\x02\n\x08Overview\x12\x36\n\x07Members\x12\x14.rusd.MembersRequest\x1a\x15.rusd.MembersResponse\x12\x42\n\x0b\x44iagnostics\x12\x18.rusd.DiagnosticsRequest\x1a\x19.rusd.DiagnosticsResponse\x12\x39\n\x08\x46inalize\x12\x15.rusd.FinalizeRequest\x1a\x16.rusd.FinalizeResponse\x12N\n\x0e\x41\x64\x64ReadReplica\x12\x1b.rusd.AddReadReplicaRequest\x1a\x1f.etcdserverpb.MemberAddResponseb\x06proto3')
+DESCRIPTOR = POOL.AddSerializedFile(b'\n\x0eoverview.proto\x12\x04rusd\x1a\rfinding.proto\x1a\trpc.proto\x1a\x0esettings.proto\x1a\rstandby.proto\"\x10\n\x0eMembersRequest\"\xb3\x02\n\x0fMembersResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\"\n\x07members\x18\x02 \x03(\x0b\x32\x11.rusd.MemberState\x12)\n\x06\x61larms\x18\x03 \x03(\x0b\x32\x19.etcdserverpb.AlarmMember\x12\r\n\x05level\x18\x04 \x01(\r\x12\x11\n\tnext_step\x18\x05 \x01(\t\x12\x1f\n\x08\x66indings\x18\x06 \x03(\x0b\x32\r.rusd.Finding\x12\x31\n\x06\x63hecks\x18\x07 \x03(\x0b\x32!.rusd.MembersResponse.ChecksEntry\x1a-\n\x0b\x43hecksEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x14\n\x12\x44iagnosticsRequest\"}\n\x13\x44iagnosticsResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x10\n\x08settings\x18\x02 \x01(\t\x12\x0b\n\x03log\x18\x03 \x01(\x0c\x12\x19\n\x11\x64ropped_log_lines\x18\x04 \x01(\x04\")\n\x15\x41\x64\x64ReadReplicaRequest\x12\x10\n\x08peerURLs\x18\x01 \x03(\t\"\x11\n\x0f\x46inalizeRequest\"O\n\x10\x46inalizeResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\r\n\x05level\x18\x02 \x01(\r\"\xb4\x01\n\x0bMemberState\x12$\n\x06member\x18\x01 \x01(\x0b\x32\x14.etcdserverpb.Member\x12,\n\x06status\x18\x02 \x01(\x0b\x32\x1c.etcdserverpb.StatusResponse\x12\r\n\x05\x65rror\x18\x03 \x01(\t\x12\x14\n\x0crusd_version\x18\x04 \x01(\t\x12\x1c\n\x06report\x18\x05 \x01(\x0b\x32\x0c.rusd.Report\x12\x0e\n\x06health\x18\x06 \x01(\t\".\n\x10RemediationEvent\x12\x0c\n\x04time\x18\x01 \x01(\x03\x12\x0c\n\x04text\x18\x02 \x01(\t\"m\n\x08\x45lection\x12\x0c\n\x04time\x18\x01 \x01(\x03\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x0e\n\x06leader\x18\x03 \x01(\x04\x12\x10\n\x08previous\x18\x04 \x01(\x04\x12\x13\n\x0bis_transfer\x18\x05 \x01(\x08\x12\x0e\n\x06reason\x18\x06 \x01(\t\"\xbe\x06\n\x06Report\x12\x15\n\x0crusd_version\x18\xe8\x07 \x01(\t\x12\x0e\n\x05level\x18\xe9\x07 \x01(\r\x12\x15\n\x0c\x66inalizes_in\x18\xea\x07 \x01(\r\x12-\n\x0cremediations\x18\xeb\x07 \x03(\x0b\x32\x16.rusd.RemediationEvent\x12 \n\x08\x66indings\x18\xf2\x07 \x03(\x0b\x32\r.rusd.Finding\x12\x0f\n\x06\x63hecks\x18\xf3\x07 \x03(\t\x12\r\n\x04time\x18\xed\x07 \x01(\x03\x12\x14\n\x0blast_backup\x18\xee\x07 \x01(\x03\x12\x1f\n\x07\x61rchive\x18\xef\x07 \x01(\x0b\x32\r.rusd.Archive\x12\x14\n\x0binterpreted\x18\xf0\x07 \x01(\x08\x12-\n\x07standby\x18\xf4\x07 \x01(\x0b\x32\x1b.rusdstandby.StatusResponse\x12\"\n\telections\x18\xf5\x07 \x03(\x0b\x32\x0e.rusd.Election\x12\x44\n\x14\x64isconnected_seconds\x18\xf6\x07 \x03(\x0b\x32%.rusd.Report.DisconnectedSecondsEntry\x12\x17\n\x0euptime_seconds\x18\xf7\x07 \x01(\x01\x12\x19\n\x10loop_cpu_seconds\x18\xf8\x07 \x01(\x01\x12\x15\n\x0cmemory_bytes\x18\xf9\x07 \x01(\x04\x12\x1b\n\x12memory_limit_bytes\x18\xfa\x07 \x01(\x04\x12\x13\n\nextensions\x18\xfb\x07 \x03(\t\x12>\n\x11incomplete_checks\x18\xfc\x07 \x03(\x0b\x32\".rusd.Report.IncompleteChecksEntry\x12\x14\n\x0binstance_id\x18\xfd\x07 \x01(\x06\x12\x1b\n\x12\x63\x65rtificate_expiry\x18\xfe\x07 \x01(\x03\x12$\n\x0cown_settings\x18\xff\x07 \x03(\x0b\x32\r.rusd.Setting\x12\x14\n\x0bmachine_dir\x18\x80\x08 \x01(\t\x1a:\n\x18\x44isconnectedSecondsEntry\x12\x0b\n\x03key\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\x01:\x02\x38\x01\x1a\x37\n\x15IncompleteChecksEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xe1\x02\n\x07\x41rchive\x12\x0b\n\x03url\x18\x01 \x01(\t\x12\x16\n\x0e\x63omplete_until\x18\x02 \x01(\x03\x12\r\n\x05since\x18\x03 \x01(\x03\x12\x0c\n\x04size\x18\x04 \x01(\x03\x12\"\n\x15recovery_point_age_ms\x18\x05 \x01(\x04H\x00\x88\x01\x01\x12\x0f\n\x07\x66\x61ilure\x18\x06 \x01(\t\x12\x16\n\x0emember_failure\x18\x07 \x01(\t\x12\x10\n\x08timeline\x18\x08 \x01(\t\x12\r\n\x05index\x18\t \x01(\x04\x12\x10\n\x08revision\x18\n \x01(\x03\x12\x19\n\x0c\x63heck_age_ms\x18\x0b \x01(\x04H\x01\x88\x01\x01\x12\x11\n\tlast_base\x18\x0c \x01(\x03\x12\x11\n\tencrypted\x18\r \x01(\x08\x12\x14\n\x0cunrestorable\x18\x0e \x01(\x08\x12\x12\n\nneeds_base\x18\x0f \x01(\x08\x42\x18\n\x16_recovery_point_age_msB\x0f\n\r_check_age_ms2\x91\x02\n\x08Overview\x12\x36\n\x07Members\x12\x14.rusd.MembersRequest\x1a\x15.rusd.MembersResponse\x12\x42\n\x0b\x44iagnostics\x12\x18.rusd.DiagnosticsRequest\x1a\x19.rusd.DiagnosticsResponse\x12\x39\n\x08\x46inalize\x12\x15.rusd.FinalizeRequest\x1a\x16.rusd.FinalizeResponse\x12N\n\x0e\x41\x64\x64ReadReplica\x12\x1b.rusd.AddReadReplicaRequest\x1a\x1f.etcdserverpb.MemberAddResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'overview_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
+  _globals['_MEMBERSRESPONSE_CHECKSENTRY']._loaded_options = None
+  _globals['_MEMBERSRESPONSE_CHECKSENTRY']._serialized_options = b'8\001'
   _globals['_REPORT_DISCONNECTEDSECONDSENTRY']._loaded_options = None
   _globals['_REPORT_DISCONNECTEDSECONDSENTRY']._serialized_options = b'8\001'
   _globals['_REPORT_INCOMPLETECHECKSENTRY']._loaded_options = None
   _globals['_REPORT_INCOMPLETECHECKSENTRY']._serialized_options = b'8\001'
-  _globals['_MEMBERSREQUEST']._serialized_start=66
-  _globals['_MEMBERSREQUEST']._serialized_end=82
-  _globals['_MEMBERSRESPONSE']._serialized_start=85
-  _globals['_MEMBERSRESPONSE']._serialized_end=294
-  _globals['_DIAGNOSTICSREQUEST']._serialized_start=296
-  _globals['_DIAGNOSTICSREQUEST']._serialized_end=316
-  _globals['_DIAGNOSTICSRESPONSE']._serialized_start=318
-  _globals['_DIAGNOSTICSRESPONSE']._serialized_end=443
-  _globals['_ADDREADREPLICAREQUEST']._serialized_start=445
-  _globals['_ADDREADREPLICAREQUEST']._serialized_end=486
-  _globals['_FINALIZEREQUEST']._serialized_start=488
-  _globals['_FINALIZEREQUEST']._serialized_end=505
-  _globals['_FINALIZERESPONSE']._serialized_start=507
-  _globals['_FINALIZERESPONSE']._serialized_end=586
-  _globals['_MEMBERSTATE']._serialized_start=589
-  _globals['_MEMBERSTATE']._serialized_end=753
-  _globals['_REMEDIATIONEVENT']._serialized_start=755
-  _globals['_REMEDIATIONEVENT']._serialized_end=801
-  _globals['_ELECTION']._serialized_start=803
-  _globals['_ELECTION']._serialized_end=912
-  _globals['_FINDING']._serialized_start=914
-  _globals['_FINDING']._serialized_end=1005
-  _globals['_REPORT']._serialized_start=1008
-  _globals['_REPORT']._serialized_end=1816
-  _globals['_REPORT_DISCONNECTEDSECONDSENTRY']._serialized_start=1701
-  _globals['_REPORT_DISCONNECTEDSECONDSENTRY']._serialized_end=1759
-  _globals['_REPORT_INCOMPLETECHECKSENTRY']._serialized_start=1761
-  _globals['_REPORT_INCOMPLETECHECKSENTRY']._serialized_end=1816
-  _globals['_ARCHIVE']._serialized_start=1819
-  _globals['_ARCHIVE']._serialized_end=2172
-  _globals['_OVERVIEW']._serialized_start=2175
-  _globals['_OVERVIEW']._serialized_end=2448
+  _globals['_MEMBERSREQUEST']._serialized_start=81
+  _globals['_MEMBERSREQUEST']._serialized_end=97
+  _globals['_MEMBERSRESPONSE']._serialized_start=100
+  _globals['_MEMBERSRESPONSE']._serialized_end=407
+  _globals['_MEMBERSRESPONSE_CHECKSENTRY']._serialized_start=362
+  _globals['_MEMBERSRESPONSE_CHECKSENTRY']._serialized_end=407
+  _globals['_DIAGNOSTICSREQUEST']._serialized_start=409
+  _globals['_DIAGNOSTICSREQUEST']._serialized_end=429
+  _globals['_DIAGNOSTICSRESPONSE']._serialized_start=431
+  _globals['_DIAGNOSTICSRESPONSE']._serialized_end=556
+  _globals['_ADDREADREPLICAREQUEST']._serialized_start=558
+  _globals['_ADDREADREPLICAREQUEST']._serialized_end=599
+  _globals['_FINALIZEREQUEST']._serialized_start=601
+  _globals['_FINALIZEREQUEST']._serialized_end=618
+  _globals['_FINALIZERESPONSE']._serialized_start=620
+  _globals['_FINALIZERESPONSE']._serialized_end=699
+  _globals['_MEMBERSTATE']._serialized_start=702
+  _globals['_MEMBERSTATE']._serialized_end=882
+  _globals['_REMEDIATIONEVENT']._serialized_start=884
+  _globals['_REMEDIATIONEVENT']._serialized_end=930
+  _globals['_ELECTION']._serialized_start=932
+  _globals['_ELECTION']._serialized_end=1041
+  _globals['_REPORT']._serialized_start=1044
+  _globals['_REPORT']._serialized_end=1874
+  _globals['_REPORT_DISCONNECTEDSECONDSENTRY']._serialized_start=1759
+  _globals['_REPORT_DISCONNECTEDSECONDSENTRY']._serialized_end=1817
+  _globals['_REPORT_INCOMPLETECHECKSENTRY']._serialized_start=1819
+  _globals['_REPORT_INCOMPLETECHECKSENTRY']._serialized_end=1874
+  _globals['_ARCHIVE']._serialized_start=1877
+  _globals['_ARCHIVE']._serialized_end=2230
+  _globals['_OVERVIEW']._serialized_start=2233
+  _globals['_OVERVIEW']._serialized_end=2506
 # @@protoc_insertion_point(module_scope)

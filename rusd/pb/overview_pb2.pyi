@@ -1,3 +1,4 @@
+from rusd.pb import finding_pb2 as _finding_pb2
 from rusd.pb import rpc_pb2 as _rpc_pb2
 from rusd.pb import settings_pb2 as _settings_pb2
 from rusd.pb import standby_pb2 as _standby_pb2
@@ -14,20 +15,29 @@ class MembersRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class MembersResponse(_message.Message):
-    __slots__ = ("header", "members", "alarms", "level", "next_step", "findings")
+    __slots__ = ("header", "members", "alarms", "level", "next_step", "findings", "checks")
+    class ChecksEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     HEADER_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     ALARMS_FIELD_NUMBER: _ClassVar[int]
     LEVEL_FIELD_NUMBER: _ClassVar[int]
     NEXT_STEP_FIELD_NUMBER: _ClassVar[int]
     FINDINGS_FIELD_NUMBER: _ClassVar[int]
+    CHECKS_FIELD_NUMBER: _ClassVar[int]
     header: _rpc_pb2.ResponseHeader
     members: _containers.RepeatedCompositeFieldContainer[MemberState]
     alarms: _containers.RepeatedCompositeFieldContainer[_rpc_pb2.AlarmMember]
     level: int
     next_step: str
-    findings: _containers.RepeatedCompositeFieldContainer[Finding]
-    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., members: _Optional[_Iterable[_Union[MemberState, _Mapping]]] = ..., alarms: _Optional[_Iterable[_Union[_rpc_pb2.AlarmMember, _Mapping]]] = ..., level: _Optional[int] = ..., next_step: _Optional[str] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ...) -> None: ...
+    findings: _containers.RepeatedCompositeFieldContainer[_finding_pb2.Finding]
+    checks: _containers.ScalarMap[str, str]
+    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., members: _Optional[_Iterable[_Union[MemberState, _Mapping]]] = ..., alarms: _Optional[_Iterable[_Union[_rpc_pb2.AlarmMember, _Mapping]]] = ..., level: _Optional[int] = ..., next_step: _Optional[str] = ..., findings: _Optional[_Iterable[_Union[_finding_pb2.Finding, _Mapping]]] = ..., checks: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class DiagnosticsRequest(_message.Message):
     __slots__ = ()
@@ -64,18 +74,20 @@ class FinalizeResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., level: _Optional[int] = ...) -> None: ...
 
 class MemberState(_message.Message):
-    __slots__ = ("member", "status", "error", "rusd_version", "report")
+    __slots__ = ("member", "status", "error", "rusd_version", "report", "health")
     MEMBER_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
     RUSD_VERSION_FIELD_NUMBER: _ClassVar[int]
     REPORT_FIELD_NUMBER: _ClassVar[int]
+    HEALTH_FIELD_NUMBER: _ClassVar[int]
     member: _rpc_pb2.Member
     status: _rpc_pb2.StatusResponse
     error: str
     rusd_version: str
     report: Report
-    def __init__(self, member: _Optional[_Union[_rpc_pb2.Member, _Mapping]] = ..., status: _Optional[_Union[_rpc_pb2.StatusResponse, _Mapping]] = ..., error: _Optional[str] = ..., rusd_version: _Optional[str] = ..., report: _Optional[_Union[Report, _Mapping]] = ...) -> None: ...
+    health: str
+    def __init__(self, member: _Optional[_Union[_rpc_pb2.Member, _Mapping]] = ..., status: _Optional[_Union[_rpc_pb2.StatusResponse, _Mapping]] = ..., error: _Optional[str] = ..., rusd_version: _Optional[str] = ..., report: _Optional[_Union[Report, _Mapping]] = ..., health: _Optional[str] = ...) -> None: ...
 
 class RemediationEvent(_message.Message):
     __slots__ = ("time", "text")
@@ -101,22 +113,8 @@ class Election(_message.Message):
     reason: str
     def __init__(self, time: _Optional[int] = ..., term: _Optional[int] = ..., leader: _Optional[int] = ..., previous: _Optional[int] = ..., is_transfer: _Optional[bool] = ..., reason: _Optional[str] = ...) -> None: ...
 
-class Finding(_message.Message):
-    __slots__ = ("check", "severity", "member", "message", "remedy")
-    CHECK_FIELD_NUMBER: _ClassVar[int]
-    SEVERITY_FIELD_NUMBER: _ClassVar[int]
-    MEMBER_FIELD_NUMBER: _ClassVar[int]
-    MESSAGE_FIELD_NUMBER: _ClassVar[int]
-    REMEDY_FIELD_NUMBER: _ClassVar[int]
-    check: str
-    severity: str
-    member: str
-    message: str
-    remedy: str
-    def __init__(self, check: _Optional[str] = ..., severity: _Optional[str] = ..., member: _Optional[str] = ..., message: _Optional[str] = ..., remedy: _Optional[str] = ...) -> None: ...
-
 class Report(_message.Message):
-    __slots__ = ("rusd_version", "level", "finalizes_in", "remediations", "findings", "checks", "time", "last_backup", "archive", "interpreted", "standby", "elections", "disconnected_seconds", "uptime_seconds", "loop_cpu_seconds", "memory_bytes", "memory_limit_bytes", "extensions", "incomplete_checks", "instance_id", "certificate_expiry", "own_settings")
+    __slots__ = ("rusd_version", "level", "finalizes_in", "remediations", "findings", "checks", "time", "last_backup", "archive", "interpreted", "standby", "elections", "disconnected_seconds", "uptime_seconds", "loop_cpu_seconds", "memory_bytes", "memory_limit_bytes", "extensions", "incomplete_checks", "instance_id", "certificate_expiry", "own_settings", "machine_dir")
     class DisconnectedSecondsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -153,11 +151,12 @@ class Report(_message.Message):
     INSTANCE_ID_FIELD_NUMBER: _ClassVar[int]
     CERTIFICATE_EXPIRY_FIELD_NUMBER: _ClassVar[int]
     OWN_SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    MACHINE_DIR_FIELD_NUMBER: _ClassVar[int]
     rusd_version: str
     level: int
     finalizes_in: int
     remediations: _containers.RepeatedCompositeFieldContainer[RemediationEvent]
-    findings: _containers.RepeatedCompositeFieldContainer[Finding]
+    findings: _containers.RepeatedCompositeFieldContainer[_finding_pb2.Finding]
     checks: _containers.RepeatedScalarFieldContainer[str]
     time: int
     last_backup: int
@@ -175,7 +174,8 @@ class Report(_message.Message):
     instance_id: int
     certificate_expiry: int
     own_settings: _containers.RepeatedCompositeFieldContainer[_settings_pb2.Setting]
-    def __init__(self, rusd_version: _Optional[str] = ..., level: _Optional[int] = ..., finalizes_in: _Optional[int] = ..., remediations: _Optional[_Iterable[_Union[RemediationEvent, _Mapping]]] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., checks: _Optional[_Iterable[str]] = ..., time: _Optional[int] = ..., last_backup: _Optional[int] = ..., archive: _Optional[_Union[Archive, _Mapping]] = ..., interpreted: _Optional[bool] = ..., standby: _Optional[_Union[_standby_pb2.StatusResponse, _Mapping]] = ..., elections: _Optional[_Iterable[_Union[Election, _Mapping]]] = ..., disconnected_seconds: _Optional[_Mapping[int, float]] = ..., uptime_seconds: _Optional[float] = ..., loop_cpu_seconds: _Optional[float] = ..., memory_bytes: _Optional[int] = ..., memory_limit_bytes: _Optional[int] = ..., extensions: _Optional[_Iterable[str]] = ..., incomplete_checks: _Optional[_Mapping[str, str]] = ..., instance_id: _Optional[int] = ..., certificate_expiry: _Optional[int] = ..., own_settings: _Optional[_Iterable[_Union[_settings_pb2.Setting, _Mapping]]] = ...) -> None: ...
+    machine_dir: str
+    def __init__(self, rusd_version: _Optional[str] = ..., level: _Optional[int] = ..., finalizes_in: _Optional[int] = ..., remediations: _Optional[_Iterable[_Union[RemediationEvent, _Mapping]]] = ..., findings: _Optional[_Iterable[_Union[_finding_pb2.Finding, _Mapping]]] = ..., checks: _Optional[_Iterable[str]] = ..., time: _Optional[int] = ..., last_backup: _Optional[int] = ..., archive: _Optional[_Union[Archive, _Mapping]] = ..., interpreted: _Optional[bool] = ..., standby: _Optional[_Union[_standby_pb2.StatusResponse, _Mapping]] = ..., elections: _Optional[_Iterable[_Union[Election, _Mapping]]] = ..., disconnected_seconds: _Optional[_Mapping[int, float]] = ..., uptime_seconds: _Optional[float] = ..., loop_cpu_seconds: _Optional[float] = ..., memory_bytes: _Optional[int] = ..., memory_limit_bytes: _Optional[int] = ..., extensions: _Optional[_Iterable[str]] = ..., incomplete_checks: _Optional[_Mapping[str, str]] = ..., instance_id: _Optional[int] = ..., certificate_expiry: _Optional[int] = ..., own_settings: _Optional[_Iterable[_Union[_settings_pb2.Setting, _Mapping]]] = ..., machine_dir: _Optional[str] = ...) -> None: ...
 
 class Archive(_message.Message):
     __slots__ = ("url", "complete_until", "since", "size", "recovery_point_age_ms", "failure", "member_failure", "timeline", "index", "revision", "check_age_ms", "last_base", "encrypted", "unrestorable", "needs_base")

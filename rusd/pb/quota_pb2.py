@@ -11,30 +11,31 @@ from google.protobuf.internal import builder as _builder
 
 
 
+from rusd.pb import finding_pb2 as finding__pb2
 from rusd.pb import rpc_pb2 as rpc__pb2
 
 
-DESCRIPTOR = POOL.AddSerializedFile(b'\n\x0bquota.proto\x12\x04rusd\x1a\trpc.proto\"\x8e\x01\n\x0bPrefixQuota\x12\x0e\n\x06prefix\x18\x01 \x01(\x0c\x12\x16\n\tmax_bytes\x18\x02 \x01(\x04H\x00\x88\x01\x01\x12\x15\n\x08max_keys\x18\x03 \x01(\x04H\x01\x88\x01\x01\x12\x12\n\neach_child\x18\x04 \x01(\x08\x12\x11\n\twarn_only\x18\x05 \x01(\x08\x42\x0c\n\n_max_bytesB\x0b\n\t_max_keys\"$\n\x12QuotaDeleteRequest\x12\x0e\n\x06prefix\x18\x01 \x01(\x0c\"C\n\x13QuotaChangeResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\"L\n\x10QuotaListRequest\x12\x14\n\x0cserializable\x18\x01 \x01(\x08\x12\"\n\x07preview\x18\x02 \x01(\x0b\x32\x11.rusd.PrefixQuota\"d\n\x11QuotaListResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12!\n\x06quotas\x18\x02 \x03(\x0b\x32\x11.rusd.QuotaStatus\"\x8f\x01\n\x0bQuotaStatus\x12 \n\x05quota\x18\x01 \x01(\x0b\x32\x11.rusd.PrefixQuota\x12\x1f\n\x05usage\x18\x02 \x03(\x0b\x32\x10.rusd.QuotaUsage\x12\x0f\n\x07omitted\x18\x03 \x01(\x04\x12\x13\n\x0bis_counting\x18\x04 \x01(\x08\x12\x17\n\x0f\x65xceeded_writes\x18\x05 \x01(\x04\"J\n\nQuotaUsage\x12\x0e\n\x06prefix\x18\x01 \x01(\x0c\x12\x0c\n\x04keys\x18\x02 \x01(\x04\x12\x0c\n\x04size\x18\x03 \x01(\x04\x12\x10\n\x08\x66ullness\x18\x04 \x01(\x01\x32\xb4\x01\n\x05Quota\x12\x33\n\x03Set\x12\x11.rusd.PrefixQuota\x1a\x19.rusd.QuotaChangeResponse\x12=\n\x06\x44\x65lete\x12\x18.rusd.QuotaDeleteRequest\x1a\x19.rusd.QuotaChangeResponse\x12\x37\n\x04List\x12\x16.rusd.QuotaListRequest\x1a\x17.rusd.QuotaListResponseb\x06proto3')
+DESCRIPTOR = POOL.AddSerializedFile(b'\n\x0bquota.proto\x12\x04rusd\x1a\rfinding.proto\x1a\trpc.proto\"\x8e\x01\n\x0bPrefixQuota\x12\x0e\n\x06prefix\x18\x01 \x01(\x0c\x12\x16\n\tmax_bytes\x18\x02 \x01(\x04H\x00\x88\x01\x01\x12\x15\n\x08max_keys\x18\x03 \x01(\x04H\x01\x88\x01\x01\x12\x12\n\neach_child\x18\x04 \x01(\x08\x12\x11\n\twarn_only\x18\x05 \x01(\x08\x42\x0c\n\n_max_bytesB\x0b\n\t_max_keys\"$\n\x12QuotaDeleteRequest\x12\x0e\n\x06prefix\x18\x01 \x01(\x0c\"C\n\x13QuotaChangeResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\"L\n\x10QuotaListRequest\x12\x14\n\x0cserializable\x18\x01 \x01(\x08\x12\"\n\x07preview\x18\x02 \x01(\x0b\x32\x11.rusd.PrefixQuota\"\x85\x01\n\x11QuotaListResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12!\n\x06quotas\x18\x02 \x03(\x0b\x32\x11.rusd.QuotaStatus\x12\x1f\n\x08\x66indings\x18\x03 \x03(\x0b\x32\r.rusd.Finding\"\x8f\x01\n\x0bQuotaStatus\x12 \n\x05quota\x18\x01 \x01(\x0b\x32\x11.rusd.PrefixQuota\x12\x1f\n\x05usage\x18\x02 \x03(\x0b\x32\x10.rusd.QuotaUsage\x12\x0f\n\x07omitted\x18\x03 \x01(\x04\x12\x13\n\x0bis_counting\x18\x04 \x01(\x08\x12\x17\n\x0f\x65xceeded_writes\x18\x05 \x01(\x04\"J\n\nQuotaUsage\x12\x0e\n\x06prefix\x18\x01 \x01(\x0c\x12\x0c\n\x04keys\x18\x02 \x01(\x04\x12\x0c\n\x04size\x18\x03 \x01(\x04\x12\x10\n\x08\x66ullness\x18\x04 \x01(\x01\x32\xb4\x01\n\x05Quota\x12\x33\n\x03Set\x12\x11.rusd.PrefixQuota\x1a\x19.rusd.QuotaChangeResponse\x12=\n\x06\x44\x65lete\x12\x18.rusd.QuotaDeleteRequest\x1a\x19.rusd.QuotaChangeResponse\x12\x37\n\x04List\x12\x16.rusd.QuotaListRequest\x1a\x17.rusd.QuotaListResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'quota_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_PREFIXQUOTA']._serialized_start=33
-  _globals['_PREFIXQUOTA']._serialized_end=175
-  _globals['_QUOTADELETEREQUEST']._serialized_start=177
-  _globals['_QUOTADELETEREQUEST']._serialized_end=213
-  _globals['_QUOTACHANGERESPONSE']._serialized_start=215
-  _globals['_QUOTACHANGERESPONSE']._serialized_end=282
-  _globals['_QUOTALISTREQUEST']._serialized_start=284
-  _globals['_QUOTALISTREQUEST']._serialized_end=360
-  _globals['_QUOTALISTRESPONSE']._serialized_start=362
-  _globals['_QUOTALISTRESPONSE']._serialized_end=462
-  _globals['_QUOTASTATUS']._serialized_start=465
-  _globals['_QUOTASTATUS']._serialized_end=608
-  _globals['_QUOTAUSAGE']._serialized_start=610
-  _globals['_QUOTAUSAGE']._serialized_end=684
-  _globals['_QUOTA']._serialized_start=687
-  _globals['_QUOTA']._serialized_end=867
+  _globals['_PREFIXQUOTA']._serialized_start=48
+  _globals['_PREFIXQUOTA']._serialized_end=190
+  _globals['_QUOTADELETEREQUEST']._serialized_start=192
+  _globals['_QUOTADELETEREQUEST']._serialized_end=228
+  _globals['_QUOTACHANGERESPONSE']._serialized_start=230
+  _globals['_QUOTACHANGERESPONSE']._serialized_end=297
+  _globals['_QUOTALISTREQUEST']._serialized_start=299
+  _globals['_QUOTALISTREQUEST']._serialized_end=375
+  _globals['_QUOTALISTRESPONSE']._serialized_start=378
+  _globals['_QUOTALISTRESPONSE']._serialized_end=511
+  _globals['_QUOTASTATUS']._serialized_start=514
+  _globals['_QUOTASTATUS']._serialized_end=657
+  _globals['_QUOTAUSAGE']._serialized_start=659
+  _globals['_QUOTAUSAGE']._serialized_end=733
+  _globals['_QUOTA']._serialized_start=736
+  _globals['_QUOTA']._serialized_end=916
 # @@protoc_insertion_point(module_scope)

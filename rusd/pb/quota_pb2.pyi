@@ -1,3 +1,4 @@
+from rusd.pb import finding_pb2 as _finding_pb2
 from rusd.pb import rpc_pb2 as _rpc_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf import descriptor as _descriptor
@@ -42,12 +43,14 @@ class QuotaListRequest(_message.Message):
     def __init__(self, serializable: _Optional[bool] = ..., preview: _Optional[_Union[PrefixQuota, _Mapping]] = ...) -> None: ...
 
 class QuotaListResponse(_message.Message):
-    __slots__ = ("header", "quotas")
+    __slots__ = ("header", "quotas", "findings")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     QUOTAS_FIELD_NUMBER: _ClassVar[int]
+    FINDINGS_FIELD_NUMBER: _ClassVar[int]
     header: _rpc_pb2.ResponseHeader
     quotas: _containers.RepeatedCompositeFieldContainer[QuotaStatus]
-    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., quotas: _Optional[_Iterable[_Union[QuotaStatus, _Mapping]]] = ...) -> None: ...
+    findings: _containers.RepeatedCompositeFieldContainer[_finding_pb2.Finding]
+    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., quotas: _Optional[_Iterable[_Union[QuotaStatus, _Mapping]]] = ..., findings: _Optional[_Iterable[_Union[_finding_pb2.Finding, _Mapping]]] = ...) -> None: ...
 
 class QuotaStatus(_message.Message):
     __slots__ = ("quota", "usage", "omitted", "is_counting", "exceeded_writes")

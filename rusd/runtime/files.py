@@ -11,9 +11,11 @@ from contextlib import contextmanager, suppress
 from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, Final
 
 from rusd.runtime import syscalls
+
+STDOUT_PATHS: Final = Path("-"), Path("/dev/stdout")
 
 
 def exists(path: Path) -> bool:
@@ -101,3 +103,10 @@ def _file_mode(path: Path) -> int:
         return path.stat().st_mode
     except (FileNotFoundError, NotADirectoryError):
         return 0
+
+
+def is_stream(path: Path) -> bool:
+    """Returns whether `path` is stdout, a pipe or a device. Output is written to those
+    directly, not through a temporary file.
+    """
+    return path in STDOUT_PATHS or (exists(path) and not is_regular_file(path))

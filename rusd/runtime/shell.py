@@ -8,7 +8,7 @@ turn into flags or control the terminal. Every command with a variable part ther
 import os
 import re
 import shlex
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 ShellValue = str | bytes | int | os.PathLike[str]
@@ -18,6 +18,24 @@ _NUL_PLACEHOLDER: Final = "(no shell can pass a NUL byte)"
 """Replaces a word with a NUL byte. A shell would drop the byte and so act on another name, whereas
 it rejects a command with this text.
 """
+_CLIENT_COMMANDS: Final = (
+    *("ctl", "doctor", "status", "quota", "standby", "upgrade", "invite", "config", "cert"),
+    *("snapshot save", "archive status", "context export"),
+)
+"""The commands of `rusd` that take the connection flags. The others act on their own machine."""
+
+
+def takes_connection_flags(arguments: Sequence[str]) -> bool:
+    """Returns whether the `rusd` command with these arguments connects to a cluster."""
+    is_client = any(" ".join(arguments[:count]) in _CLIENT_COMMANDS for count in (1, 2))
+    return is_client and not any(each.startswith("--data-dir") for each in arguments)
+
+
+def add_connection_flags(arguments: Sequence[str], flags: Sequence[str]) -> tuple[str, ...]:
+    """Returns the arguments of a `rusd` command with the connection `flags`, if it takes them."""
+    end = arguments.index("--") if "--" in arguments else len(arguments)
+    added = flags if takes_connection_flags(arguments[:end]) else ()
+    return (*arguments[:end], *added, *arguments[end:])
 
 
 def format_command(

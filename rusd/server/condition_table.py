@@ -5,13 +5,11 @@ from math import inf
 from typing import Final
 
 from rusd.api import errors
+from rusd.diagnosis.findings import DoctorCheck
+from rusd.diagnosis.problems import Problem
 from rusd.maintenance.conditions import AlarmEffect, Condition, Health
-from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
-from rusd.maintenance.disk_full import DISK_SPACE_REMEDY
-from rusd.maintenance.disk_stall import SLOW_DISK_REMEDY
-from rusd.maintenance.lost_history import LOST_HISTORY_REMEDY, describe_lost_history
+from rusd.maintenance.lost_history import describe_lost_history
 from rusd.node.divergence import divergence_reason
-from rusd.node.error_reporter import CORRUPTION_ADVICE
 from rusd.node.leadership.ranking import TransferReason
 from rusd.pb.rpc_pb2 import CORRUPT, NOSPACE
 from rusd.raft.quorum import is_majority
@@ -20,7 +18,6 @@ from rusd.server.jobs import BackgroundJobs
 from rusd.server.storage import Storage
 from rusd.statemachine.ids import LearnerOrigin
 from rusd.statemachine.membership import Membership
-from rusd.statemachine.revision_bump import RESTORE_CLOCK_REMEDY
 from rusd.wire.grpc import Code, Status
 
 _BLOCKED_GAUGE: Final = (
@@ -97,10 +94,7 @@ def condition_table(
             health=Health(f"LOST HISTORY: {errors.LOST_HISTORY.message}"),
             readyz=("data_corruption", errors.LOST_HISTORY.message),
             status=errors.LOST_HISTORY.message, alarm=AlarmEffect.CORRUPT, gauge=_BLOCKED_GAUGE,
-            finding=Finding(
-                DoctorCheck.HISTORY, Severity.CRITICAL, "it serves no clients: {}",
-                LOST_HISTORY_REMEDY,
-            ),
+            finding=Problem.LOST_HISTORY.found("it serves no clients: {}"),
             transfer=None, ends_watches=errors.LOST_HISTORY, delays_ready_s=inf,
         ),
         # Before 1.31, kubeadm's liveness probe has `?exclude=NOSPACE`. That ignores a full disk
@@ -111,10 +105,7 @@ def condition_table(
             health=Health("NO ROOM FOR THE LOG", "NOSPACE", is_serializable=True),
             readyz=("disk_space", errors.DISK_FULL.message),
             status=errors.DISK_FULL.message, alarm=AlarmEffect.NOSPACE, gauge=_DISK_FULL_GAUGE,
-            finding=Finding(
-                DoctorCheck.DISK_SPACE, Severity.CRITICAL,
-                "writes through this member are rejected: {}", DISK_SPACE_REMEDY,
-            ),
+            finding=Problem.DISK_FULL.found("writes through this member are rejected: {}"),
             transfer=TransferReason.DISK_FULL, ends_watches=None, delays_ready_s=0,
         ),
         # A member with a full disk applies the others' entries from memory, but can fall behind.
@@ -133,10 +124,8 @@ def condition_table(
             health=Health(f"CORRUPT: {_CORRUPT_FILE}", "CORRUPT"),
             readyz=("data_corruption", _CORRUPT_FILE),
             status=f"rusd: {_CORRUPT_FILE}", alarm=AlarmEffect.CORRUPT_BUT_WRITABLE, gauge=None,
-            finding=Finding(
-                DoctorCheck.CHECKSUMS, Severity.CRITICAL,
-                "data on disk failed checksum verification; the member's log names the file",
-                f"Check the disk, then {CORRUPTION_ADVICE}",
+            finding=Problem.CORRUPT_FILE.found(
+                "data on disk failed checksum verification; the member's log names the file"
             ),
             transfer=TransferReason.CORRUPTION, ends_watches=None, delays_ready_s=0,
         ),
@@ -161,10 +150,7 @@ def condition_table(
             id="clock-delays-bump", probe=consensus.clock_problem,
             health=Health("CLOCK: {}"), readyz=None,
             status="rusd: {}", alarm=None, gauge=None,
-            finding=Finding(
-                DoctorCheck.CLOCKS, Severity.CRITICAL,
-                "cannot lead the restored cluster: {}", RESTORE_CLOCK_REMEDY,
-            ),
+            finding=Problem.CLOCK_DELAYS_BUMP.found("cannot lead the restored cluster: {}"),
             transfer=None, ends_watches=None, delays_ready_s=0,
         ),
         Condition(
@@ -203,18 +189,13 @@ def condition_table(
             id="requests-time-out", probe=lambda: probe.failure,
             health=None, readyz=None,
             status="rusd: requests time out: {}", alarm=AlarmEffect.TIMEOUT_IF_EMPTY, gauge=None,
-            finding=Finding(
-                DoctorCheck.MEMBERS, Severity.CRITICAL, "requests time out: {}",
-                "Check its log, its disks and its connection to the leader",
-            ),
+            finding=Problem.REQUESTS_TIME_OUT.found("requests time out: {}"),
             transfer=None, ends_watches=None, delays_ready_s=0,
         ),
         Condition(
             id="disk-stalled", probe=lambda: jobs.disk_stall_monitor.stall,
             health=None, readyz=None, status=None, alarm=None, gauge=None,
-            finding=Finding(
-                DoctorCheck.FSYNC, Severity.WARNING, "the disk is stalled: {}", SLOW_DISK_REMEDY
-            ),
+            finding=Problem.DISK_STALLED.found("the disk is stalled: {}"),
             transfer=TransferReason.DISK_STALL, ends_watches=None, delays_ready_s=0,
         ),
         # This member has diverged or, if it is the leader, a follower has.

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from rusd.config import Config
+from rusd.diagnosis.problems import Problem
 from rusd.maintenance.cluster_settings import ClusterSettings
 from rusd.membership.member_keys import KeyRecorder, trusted_keys
 from rusd.membership.publish import publish_member_attributes
@@ -50,7 +51,7 @@ from rusd.runtime.log import Logger
 from rusd.runtime.log.throttle import LogThrottle
 from rusd.runtime.memory_plan import plan_memory
 from rusd.server.storage import Storage
-from rusd.statemachine.revision_bump import RESTORE_CLOCK_REMEDY, new_epoch_id, pending_bump_problem
+from rusd.statemachine.revision_bump import new_epoch_id, pending_bump_problem
 from rusd.storage import quarantine
 from rusd.wire.grpc import Status
 
@@ -137,7 +138,8 @@ class Consensus:
 
     def _may_campaign(self) -> bool:
         if problem := self.clock_problem():
-            self.throttle.condition("bump-clock", f"{problem}. {RESTORE_CLOCK_REMEDY}")
+            remedy = Problem.CLOCK_DELAYS_BUMP.found().remedy
+            self.throttle.condition("bump-clock", f"{problem}. {remedy}")
         return not problem
 
     def _create_replica(

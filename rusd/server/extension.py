@@ -13,9 +13,9 @@ from rusd.api.watch import WatchService
 from rusd.auth.store import AuthIdentity, AuthStore
 from rusd.backup.local_backup_job import LocalBackupJob
 from rusd.config import Config
+from rusd.diagnosis.findings import Finding
 from rusd.maintenance.cluster_settings import ClusterSettings
 from rusd.maintenance.conditions import Condition
-from rusd.maintenance.diagnostics import Finding
 from rusd.maintenance.revision_times import RevisionTimeIndex
 from rusd.membership.reconfiguration import MembershipChanger
 from rusd.mvcc.store.keyspace import Keyspace

@@ -4,8 +4,8 @@ from collections.abc import Callable
 from typing import Final
 
 from rusd.config import Config
+from rusd.diagnosis.problems import Problem
 from rusd.maintenance.conditions import Condition
-from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
 from rusd.membership.rules.any_data import role_mismatch
 from rusd.node.environment import Environment
 from rusd.node.errors import BootstrapError
@@ -16,11 +16,8 @@ from rusd.server.extension import Extension, Node, ReplicatedState
 from rusd.statemachine.archive import SETTINGS_ROW
 from rusd.statemachine.standby import StandbyState
 
-_NO_ARCHIVE: Final = Finding(
-    DoctorCheck.BACKUP,
-    Severity.CRITICAL,
-    "it cannot write the cluster's archive: its archive extension is off",
-    "Add archive to its --extensions. Until then, it yields leadership when it can",
+_NO_ARCHIVE: Final = Problem.ARCHIVE_EXTENSION_OFF.found(
+    "it cannot write the cluster's archive: its archive extension is off"
 )
 
 

@@ -35,6 +35,7 @@ from rusd.auth.password_hasher import (
 )
 from rusd.backup.producer import MAX_OPEN_BACKUPS, BackupProducer
 from rusd.config import Config
+from rusd.diagnosis.problems import machine_dir
 from rusd.maintenance.lost_history import describe_lost_history
 from rusd.maintenance.space_quota import configured_space_quota
 from rusd.node.after_entry import AfterEntryPhase
@@ -260,6 +261,7 @@ class Services:
             diagnostics=self._member.diagnostics,
             snapshot_service=self.snapshot,
             report_extensions=self._report_extensions,
+            confirm_read=consensus.read_index.confirm,
         )
 
     def _core_rpcs(self, storage: Storage, consensus: Consensus) -> list[Rpc]:
@@ -289,6 +291,7 @@ class Services:
 
     def _report_extensions(self, into: Report) -> None:
         into.extensions.extend(self._config.extensions)
+        into.machine_dir = machine_dir(self._config.pki_dir) or ""
         into.own_settings.extend(self.settings.own_values())
         for extension in self._member.extensions:
             extension.report(into)

@@ -46,11 +46,10 @@ values, so applying an entry depends only on the row's presence.
 
 BUMP_NOTICE: Final = (
     "The revision is bumped to 14 digits and the history is compacted, so that clients reload. "
-    "That cannot be undone, and breaks programs that keep revisions in 32 bits, such as Vineyard. "
+    "That cannot be undone, and breaks programs that keep revisions in 32 bits. "
     "For those, pass --bump-revision=N, which adds only N."
 )
 """What each recovery command says before it bumps the revision by the clock."""
-RESTORE_CLOCK_REMEDY: Final = "Set the clock, or restore all members again with --bump-revision=N"
 MAX_FIXED_BUMP: Final = 1 << 60
 """The highest value of --bump-revision. It leaves room below 2^63 for further recoveries."""
 

@@ -4,7 +4,7 @@ Every change is conditional on the state's version or session. So a request from
 or from an earlier attempt, has no effect. The standby extension proposes these requests.
 """
 
-from collections.abc import Callable, Container
+from collections.abc import Callable
 from itertools import groupby
 from operator import attrgetter
 from typing import Final
@@ -23,7 +23,8 @@ from rusd.pb.kv_pb2 import Event
 from rusd.pb.quota_pb2 import PrefixQuota, QuotaDeleteRequest
 from rusd.pb.rpc_pb2 import CORRUPT, AlarmRequest
 from rusd.runtime import replicated_rules as rules
-from rusd.runtime.replicated_rules import FENCE_GENERATION_BITS, FENCE_PREFIX, FENCE_RANDOM_BITS
+from rusd.runtime.fences import is_fence_alarm
+from rusd.runtime.replicated_rules import FENCE_GENERATION_BITS, FENCE_RANDOM_BITS
 from rusd.runtime.steps import Steps
 from rusd.statemachine.alarms import AlarmStore, FenceRejectedError
 from rusd.statemachine.apply_auth import AuthApplier
@@ -54,20 +55,9 @@ _REVISION_OF_EVENT: Final = attrgetter("kv.mod_revision")
 _STALE: Final = pb.UpdateResult(is_stale=True).SerializeToString()
 
 
-def is_fence(member: int) -> bool:
-    """Returns whether a CORRUPT alarm with this member ID is a fence."""
-    low_bits = FENCE_GENERATION_BITS + FENCE_RANDOM_BITS
-    return member >> low_bits << low_bits == FENCE_PREFIX
-
-
 def fence_generation(state: pb.State) -> int:
     """Returns the nonzero part of a fence's ID that ties it to a cluster's latest promotion."""
     return state.promotions % _MAX_FENCE_GENERATION + 1
-
-
-def is_fence_alarm(kind: int, member: int, members: Container[int]) -> bool:
-    """Returns whether an alarm is a fence. A real member's ID may look like one by chance."""
-    return kind == CORRUPT and is_fence(member) and member not in members
 
 
 def _with_passwords(newest: pb.Auth, known: pb.Auth, *, may_be_revoked: bool) -> list[User]:

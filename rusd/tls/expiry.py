@@ -72,8 +72,8 @@ class CertExpiryMonitor:
         """Returns the Unix time at which the first certificate expires, or 0 if there is none."""
         return int(min(self.all_expiry_times().values(), default=0))
 
-    def expiring(self) -> Iterator[tuple[str, bool]]:
-        """Yields (warning message, whether it has already expired) for each certificate that has
+    def expiring(self) -> Iterator[tuple[str, str, bool]]:
+        """Yields (file, warning message, whether it has expired) for each certificate that has
         expired or expires within 30 days, and that an operator must renew.
         """
         now = datetime.now(UTC).timestamp()
@@ -81,7 +81,7 @@ class CertExpiryMonitor:
             days = int((expires_at - now) // _SECONDS_PER_DAY)
             if days < _WARN_BEFORE_EXPIRY_DAYS and file not in self.self_renewed:
                 when = f"expires in {days} days" if days >= 0 else "has expired"
-                yield f"the certificate {file} {when}", days < 0
+                yield file, f"the certificate {file} {when}", days < 0
 
     def warning_periods(self, lifetime_s: float) -> dict[tuple[str, ...], float]:
         """Returns for how many seconds before its expiry each certificate is reported, keyed as in
@@ -91,7 +91,7 @@ class CertExpiryMonitor:
         own_s = min(usual_s, _OVERDUE_FRACTION * lifetime_s)
         return {(file,): own_s if file in self.self_renewed else usual_s for file in self._files}
 
-    def overdue(self, lifetime_s: float) -> Iterator[tuple[str, bool]]:
+    def overdue(self, lifetime_s: float) -> Iterator[tuple[str, str, bool]]:
         """Like `expiring`, for the certificates that the member should have renewed by now."""
         now = datetime.now(UTC).timestamp()
         periods = self.warning_periods(lifetime_s)
@@ -99,10 +99,10 @@ class CertExpiryMonitor:
             if file in self.self_renewed and expires_at - now < periods[file,]:
                 has_expired = expires_at < now
                 when = "has expired" if has_expired else f"expires at {format_utc_time(expires_at)}"
-                yield f"the certificate {file} was not renewed, and {when}", has_expired
+                yield file, f"the certificate {file} was not renewed, and {when}", has_expired
 
     def _warn_daily(self) -> None:
         """Logs a warning for each certificate that expires soon, and repeats after a day."""
         asyncio.get_running_loop().call_later(_SECONDS_PER_DAY, self._warn_daily)
-        for message, _ in self.expiring():
+        for _, message, _ in self.expiring():
             self._log.warn(f"{message}; a renewed file is reloaded without a restart")

@@ -27,9 +27,7 @@ def pytest_configure() -> None:
         fork_server()
 
 
-@pytest.mark.parametrize(
-    "arguments", ["", "--help", "demo", "doctor", "snapshot restore backup.db"]
-)
+@pytest.mark.parametrize("arguments", ["", "--help", "demo", "snapshot restore backup.db"])
 def test_command_that_needs_the_server_prints_only_the_remedy(arguments: str) -> None:
     result = run_command(*rusd_command(), *arguments.split(), code=1)
     (line,) = result.stderr.splitlines()
@@ -46,6 +44,12 @@ def test_ctl_works_without_the_server(rusd_server: Member) -> None:
     ctl = (*rusd_command(), "ctl", "--endpoints", rusd_server.endpoint, "--command-timeout=60s")
     run_command(*ctl, "put", "greeting", "hello")
     assert run_command(*ctl, "get", "greeting").stdout == "greeting\nhello\n"
+
+
+def test_status_and_doctor_work_without_the_server(rusd_server: Member) -> None:
+    flags = "--endpoints", rusd_server.endpoint, "--command-timeout=60s"
+    assert "leader" in run_command(*rusd_command(), "status", *flags).stdout
+    assert "no backup" in run_command(*rusd_command(), "doctor", *flags, code=1).stdout
 
 
 def test_plugin_fails_only_the_tests_that_need_a_member() -> None:

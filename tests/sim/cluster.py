@@ -20,7 +20,7 @@ from functools import partial
 from random import Random
 from typing import Any, Final
 
-from rusd.maintenance.archive_status import recovery_point_age
+from rusd.diagnosis.archive_status import recovery_point_age
 from rusd.mvcc.store.backend import scan
 from rusd.mvcc.store.hashing import hash_history
 from rusd.mvcc.store.limits import KeyspaceLimits

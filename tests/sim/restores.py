@@ -27,6 +27,7 @@ import pyrage
 from click.testing import CliRunner
 
 from rusd.cli import archive as command_line
+from rusd.diagnosis.archive_status import recovery_point_age
 from rusd.extensions.archive import envelope, takeover
 from rusd.extensions.archive.catalog import Catalog
 from rusd.extensions.archive.check import ChainChecker
@@ -34,7 +35,6 @@ from rusd.extensions.archive.clock import WallClocks
 from rusd.extensions.archive.codec import PLAINTEXT, Keyring
 from rusd.extensions.archive.envelope import sign_and_serialize
 from rusd.extensions.archive.restore import TIME_RESOLUTION_MS, BackupChain, RecoveryPoint
-from rusd.maintenance.archive_status import recovery_point_age
 from rusd.maintenance.lost_history import describe_lost_history
 from rusd.mvcc.store.limits import KeyspaceLimits
 from rusd.pb import rpc_pb2 as rpc

@@ -1,6 +1,6 @@
 """What `rusd doctor` and `rusd conflict show` say about simulated members is true."""
 
-from rusd.maintenance import cluster_checks
+from rusd.diagnosis import cluster_checks
 from tests.sim import matrix
 from tests.sim.archive import START_UNIX_TIME
 from tests.sim.runner import find_violation
@@ -13,7 +13,7 @@ def test_disk_matrix_catches_a_doctor_that_takes_serving_members_for_stopped(mon
     monkeypatch.setattr(
         cluster_checks, "_stopped_members", lambda view: {each.member.ID for each in view.members}
     )
-    assert "quorum is lost" in str(find_violation(matrix.SIMULATION, None, seed))
+    assert "does not serve clients" in str(find_violation(matrix.SIMULATION, None, seed))
 
 
 def test_replayed_write_does_not_get_the_time_of_the_restart():

@@ -6,8 +6,9 @@ from itertools import permutations
 
 import pytest
 
+from rusd.diagnosis.findings import DoctorCheck
 from rusd.extensions.archive.limits import ARCHIVE_LIMITS
-from rusd.maintenance.diagnostics import DoctorCheck, run_checks
+from rusd.maintenance.diagnostics import run_checks
 from rusd.node.leadership.ranking import TransferReason
 from rusd.pb.rpc_pb2 import AlarmType, DeleteRangeRequest, LeaseGrantRequest, MoveLeaderRequest
 from rusd.raft.message import MessageKind

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from rusd.maintenance.cluster_checks import diagnose
-from rusd.maintenance.diagnostics import DoctorCheck, Severity
+from rusd.diagnosis.findings import DoctorCheck, Severity
+from rusd.diagnosis.report import diagnose
 from rusd.pb.overview_pb2 import MembersResponse
 from rusd.pb.rpc_pb2 import DeleteRangeRequest
 from rusd.wire.grpc import Status

@@ -6,7 +6,7 @@ from contextlib import suppress
 import grpc
 
 from rusd.cli.ctl.doctor import doctor
-from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
+from rusd.diagnosis.findings import DoctorCheck, Finding, Severity
 from rusd.pb import rpc_pb2 as rpc
 from tests.support.cli_runner import invoke_cli
 from tests.support.cluster.calls import call_member

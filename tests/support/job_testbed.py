@@ -5,7 +5,8 @@ from pathlib import Path
 
 from google.protobuf.message import Message
 
-from rusd.maintenance.diagnostics import DoctorCheck, run_checks
+from rusd.diagnosis.findings import DoctorCheck
+from rusd.maintenance.diagnostics import run_checks
 from rusd.pb.rpc_pb2 import CompactionRequest, PutRequest
 from rusd.server.member import Member
 from rusd.wire.grpc import Status

@@ -33,6 +33,7 @@ LAYERS: Final = """
     tls
     wire
     storage
+    diagnosis
     config
     mvcc.execution
     mvcc.watch
@@ -174,8 +175,7 @@ def test_core_sees_the_cluster_role_only_through_its_interface() -> None:
         "rusd.server.extension",  # passes it to the standby extension
         "rusd.server.extension_guards",
         "rusd.membership.local",  # reads the role before the database is opened
-        "rusd.pb.overview_pb2",  # this and the next report the status
-        "rusd.maintenance.cluster_checks",
+        "rusd.pb.overview_pb2",  # reports the status
     }, "use rusd/node/role.py"
 
 

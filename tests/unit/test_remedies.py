@@ -25,6 +25,13 @@ def messages() -> Iterator[tuple[str, str]]:
                 yield name, str(node.value)
 
 
+def test_findings_come_only_from_the_table_of_problems() -> None:
+    for name, tree in modules().items():
+        calls = (each.func for each in ast.walk(tree) if isinstance(each, ast.Call))
+        if any(isinstance(each, ast.Name) and each.id == "Finding" for each in calls):
+            assert name == "rusd.diagnosis.problems", "add a row there, and call its `found`"
+
+
 def is_command(words: list[str]) -> bool:
     command = serve
     for word in words:

@@ -222,12 +222,19 @@ class Year:
         self._retired_disks += self._disks.pop(site, ())
 
     def advice(self, text):
-        """Returns the known commands in a message, each as its key in `ACTIONS` and arguments."""
-        found = [("discarding a quarantine",)] if re.search(r"/quarantine-\w+", text) else []
-        for command in re.findall(r"`rusd ([^`]+)`", text):
-            if name := next((x for x in self._actions if f"{command} ".startswith(f"{x} ")), ""):
-                words = shlex.split(re.sub(r" --(dir|context)[= ]\S+", "", command[len(name) :]))
-                found.append((name, *words))
+        """Returns the `_known_actions` in the message of a command or of a member that does not
+        serve. Such a message has its commands between backticks.
+        """
+        commands = map(shlex.split, re.findall(r"`rusd ([^`]+)`", text))
+        return self._known_actions(commands, has_quarantine=re.search(r"/quarantine-\w+", text))
+
+    def _known_actions(self, commands, has_quarantine):
+        """Returns each known command as its key in `ACTIONS`, followed by its arguments."""
+        found = [("discarding a quarantine",)] if has_quarantine else []
+        for command in commands:
+            words = [each for each in command if not each.startswith(("--dir=", "--context="))]
+            if name := next((x for x in self._actions if x.split() == words[: len(x.split())]), ""):
+                found.append((name, *words[len(name.split()) :]))
         return found
 
     # Healing.
@@ -300,7 +307,7 @@ class Year:
 
     def _problems(self, *, is_healthy):
         """Returns what failed remedies, members that do not serve, and `rusd doctor` say, each with
-        the machine that it is about.
+        the machine that it is about and its remedies.
         """
         problems = [] if is_healthy else [
             (each, self.driver.complaint(each))
@@ -316,21 +323,29 @@ class Year:
         if not outcome.stdout:
             problems.append((console, outcome.stderr))
         by_name = {y: self._site_of(x) for x in self._listed for y in (x.name, f"{x.ID:x}") if y}
+        # The others have the data, so the advice for the loss of all data does not apply.
+        errors, problems = (
+            [(x, text, self.advice(text.partition("If all data is lost")[0])) for x, text in each]
+            for each in (errors, problems)
+        )
         problems += [
-            (by_name.get(each["member"], console), f"{each['message']}. {each['remedy']}")
+            (
+                by_name.get(each["member"], console),
+                f"{each['message']}. {each['remedy']}",
+                self._known_actions(each["commands"], each["id"] == "quarantined-data"),
+            )
             for each in findings
             if each["check"] not in _ACCEPTED_CHECKS
         ]
-        for site, text in problems:
+        for site, text, _ in problems:
             self.driver.trace("problem of", site, text)
         return errors + problems if problems else []
 
     def _follow_advice(self, problems):
         """Runs the remedies for the whole cluster, up to the first one for a single machine."""
         done = set()
-        for site, text in problems:
-            # The others have the data, so this advice does not apply.
-            for remedy in self.advice(text.partition("If all data is lost")[0]):
+        for site, _, remedies in problems:
+            for remedy in remedies:
                 name, *words = remedy
                 if name == "ctl member remove":
                     # Removing a member would cure anything, so it counts only for a lost machine.

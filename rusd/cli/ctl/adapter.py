@@ -10,9 +10,9 @@ from typing import Final
 
 import click
 
-from rusd.cli.ctl.connectivity import probe_endpoint
+from rusd.cli.ctl.connectivity import UNTRUSTED_TEXT, probe_endpoint
 from rusd.cli.ctl.errors import CtlRequestError
-from rusd.cli.ctl.global_flags import GlobalFlags
+from rusd.cli.ctl.global_flags import FOREVER_S, GlobalFlags
 from rusd.client.dialing import diagnose_key_types
 from rusd.client.errors import NO_LEADER, ClientError, RejectedError
 from rusd.client.methods import Method, Request, Response
@@ -90,8 +90,21 @@ class CtlClient:
         """Sends a unary request. `timeout_s` defaults to --command-timeout. Raises
         `CtlRequestError`.
         """
+        if timeout_s == FOREVER_S:
+            self._require_trusted_endpoint()
         with self.translate_errors():
             return run(self.transport.call(method, request, timeout_s, retry=self._retry))
+
+    def _require_trusted_endpoint(self) -> None:
+        """Raises `CtlRequestError` if no endpoint's certificate is trusted. A request without a
+        timeout waits for a member that is down, but waiting cannot change that.
+        """
+        for endpoint in self.settings.endpoints:
+            target, is_secure = self.transport.options.address(endpoint)
+            reason = probe_endpoint(target, is_secure, self.settings) if is_secure else ""
+            if not reason.startswith(UNTRUSTED_TEXT):
+                return
+        raise CtlRequestError(f"{endpoint}: {reason}")
 
     def stream(
         self, method: Method[Request, Response], request: Request, timeout_s: float | None = None

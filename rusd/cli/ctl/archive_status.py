@@ -7,12 +7,12 @@ from math import inf
 from rusd.cli.ctl.session import CommandSession
 from rusd.cli.table import format_size
 from rusd.client.standby_methods import MEMBERS_METHOD
-from rusd.maintenance.archive_status import (
+from rusd.diagnosis.archive_status import (
     describe_recovery_point,
     latest_archive_status,
     recovery_point_age,
 )
-from rusd.maintenance.diagnostics import DoctorCheck, Finding, display_name
+from rusd.diagnosis.findings import DoctorCheck, Finding, display_name
 from rusd.pb.overview_pb2 import Archive, MembersRequest, MembersResponse
 from rusd.runtime.terminal import escape_unprintable
 from rusd.runtime.time_format import format_local_time, format_time_span

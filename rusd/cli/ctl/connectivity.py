@@ -9,6 +9,7 @@ from rusd.runtime.terminal import escape_unprintable
 from rusd.tls.trust import client_ssl_context
 
 NOT_SERVING_TEXT: Final = "the member runs, but does not serve"
+UNTRUSTED_TEXT: Final = "the member's certificate was rejected"
 _PLAINTEXT_SERVER_REASONS: Final = (
     "wrong version number",
     "record layer failure",
@@ -151,7 +152,7 @@ def _describe_error(error: Exception, phase: str, target: str, secure: bool) -> 
         from rusd.tls.error_messages import tls_error_reason
 
         if isinstance(error, ssl.SSLCertVerificationError):
-            return f"the member's certificate was rejected: {error.verify_message}"
+            return f"{UNTRUSTED_TEXT}: {error.verify_message}"
         if isinstance(error, ssl.SSLError):
             if tls_error_reason(error) in _PLAINTEXT_SERVER_REASONS:
                 return f"the member does not use TLS; connect to http://{target}"

@@ -15,6 +15,7 @@ from rusd import COMPILE_REMEDY
 from rusd.cli.ctl.adapter import DEADLINE_EXCEEDED_TEXT, CtlClient
 from rusd.cli.ctl.base import command, reject_arguments
 from rusd.cli.ctl.connectivity import NOT_SERVING_TEXT, health_reason
+from rusd.cli.ctl.context_members import follow_members
 from rusd.cli.ctl.doctor_bundle import Bundle, collect_bundle, collect_local_bundle
 from rusd.cli.ctl.errors import (
     CommandError,
@@ -24,32 +25,26 @@ from rusd.cli.ctl.errors import (
 )
 from rusd.cli.ctl.flags import TEXT, flag
 from rusd.cli.ctl.global_flags import GlobalFlags
-from rusd.cli.ctl.prefix_quotas import describe_largest_prefix, list_quota_statuses
+from rusd.cli.ctl.prefix_quotas import describe_largest_prefix, fetch_quota_findings
 from rusd.cli.ctl.printers import encode_go_json
 from rusd.cli.ctl.session import CommandSession, connect_client, resolve_credentials
 from rusd.cli.ctl.standby import describe_status
-from rusd.client.methods import HASH_KV, MEMBER_LIST, STATUS
+from rusd.cli.ctl.views import with_diagnosis
+from rusd.client.methods import HASH_KV, STATUS
 from rusd.client.standby_methods import MEMBERS_METHOD
 from rusd.config.url import is_loopback_host
-from rusd.maintenance.archive_status import (
+from rusd.diagnosis.archive_status import (
     describe_recovery_point,
     latest_archive_status,
     recovery_point_age,
 )
-from rusd.maintenance.cluster_checks import (
-    CheckOutcome,
-    Diagnosis,
-    check_prefix_quotas,
-    diagnose,
-    is_view_of,
-    most_complete_view,
-    responder_state,
-)
-from rusd.maintenance.diagnostics import DoctorCheck, Finding, display_name
-from rusd.maintenance.local_report import REQUEST_FILE, RESPONSE_FILE, LocalReport
-from rusd.maintenance.standby_status import is_copy_incomplete, latest_standby_status
+from rusd.diagnosis.findings import DoctorCheck, Finding, by_urgency, display_name
+from rusd.diagnosis.local_report import REQUEST_FILE, RESPONSE_FILE, LocalReport
+from rusd.diagnosis.report import CheckOutcome, Diagnosis, diagnose
+from rusd.diagnosis.standby_status import is_copy_incomplete, latest_standby_status
+from rusd.diagnosis.views import is_view_of, most_complete_view, sees_quorum
 from rusd.pb.overview_pb2 import MembersRequest, MembersResponse
-from rusd.pb.rpc_pb2 import HashKVRequest, HashKVResponse, Member, MemberListRequest, StatusRequest
+from rusd.pb.rpc_pb2 import HashKVRequest, HashKVResponse, Member, StatusRequest
 from rusd.runtime.terminal import escape_unprintable
 
 K = TypeVar("K")
@@ -103,15 +98,24 @@ def doctor(
         diagnosis, notes, collected = _examine_locally(
             Path(data_dir), settings, has_bundle=bool(bundle)
         )
+    shown = replace(diagnosis, findings=[_for_user(each, settings) for each in diagnosis.findings])
+    shown_notes = list(map(settings.complete_commands, notes))
     if session.printer.name == "json":
-        click.echo(_format_json(diagnosis, notes), nl=False)
+        click.echo(_format_json(shown, shown_notes), nl=False)
     else:
-        for line in _format_report(diagnosis, notes):
-            click.echo(escape_unprintable(settings.complete_commands(line)))
+        for line in _format_report(shown, shown_notes):
+            click.echo(escape_unprintable(line))
     if bundle:
         _write_bundle(collected, Path(bundle), diagnosis, notes)
     elif diagnosis.findings:
         raise CommandError
+
+
+def _for_user(finding: Finding, settings: GlobalFlags) -> Finding:
+    """Returns a finding whose commands reach the cluster that the user has diagnosed."""
+    if not finding.id:  # version 0.4.0 has no typed commands
+        return finding.with_advice(settings.complete_commands(finding.remedy))
+    return finding.with_flags(settings.connection_arguments())
 
 
 def _examine_endpoints(
@@ -133,19 +137,19 @@ def _examine_endpoints(
         responses |= _add_health_reasons(responses, clients)
         views = {name: each for name, each in responses.items() if not isinstance(each, str)}
         # The endpoints may be cut off from a quorum that serves other clients.
-        is_quorum_in_doubt = not diagnose(responses, {}).can_commit
-        if is_quorum_in_doubt or has_bundle:
+        if has_bundle or not any(map(sees_quorum, views.values())):
             unseen = _unseen_members(views, settings)
             clients |= {url: client_of(url) for url in unseen}
             found = _call_each({url: clients[url] for url in unseen}, fetch_members)
             for url, view in found.items():
                 if not isinstance(view, str) and is_view_of(view, unseen[url]):
                     responses[url] = views[url] = view
-        has_read = is_quorum_in_doubt and _serves_reads(views, clients)
         hashes = _fetch_hashes(views, clients, settings) if views else {}
         responding = [clients[endpoint] for endpoint in views]
-        diagnosis = diagnose(responses, hashes, has_read=has_read)
+        diagnosis = diagnose(responses, hashes)
         diagnosis, notes = _add_prefix_usage(diagnosis, responding)
+        if settings.context and (serving := [x for x in views if sees_quorum(views[x])]):
+            follow_members(settings.context, clients[serving[0]])
         collected = collect_bundle(responses, clients) if has_bundle else Bundle()
     notes += list(_informational_notes(most_complete_view(list(views.values())))) if views else []
     return diagnosis, notes, collected
@@ -177,7 +181,7 @@ def _examine_locally(
 ) -> tuple[Diagnosis, list[str], Bundle]:
     """Like `_examine_endpoints`, for the member that runs on `data_dir`. Raises `CommandError`."""
     report = _request_local_report(data_dir, settings.command_timeout)
-    view = report.members
+    view = with_diagnosis(report.members)
     reason = "--data-dir does not check it"
     hashes = {each.member.ID: reason for each in view.members if len(view.members) > 1}
     diagnosis = diagnose({str(data_dir): view}, hashes)
@@ -230,12 +234,13 @@ def _add_prefix_usage(
     """Adds the findings of the prefix quotas, from the first client that serves them. Also returns
     a note on the largest prefix if the database is nearly full.
 
-    Members do not report these themselves, because any user may read their reports.
+    The members' reports lack these, because any user may read them.
     """
     is_full = diagnosis.outcome(DoctorCheck.QUOTA) is CheckOutcome.PROBLEM
     for client in clients:
         with suppress(CtlRequestError):
-            findings = [*diagnosis.findings, *check_prefix_quotas(list_quota_statuses(client))]
+            found = map(Finding.from_proto, fetch_quota_findings(client))
+            findings = sorted((*diagnosis.findings, *found), key=by_urgency)
             notes = list(describe_largest_prefix(client)) if is_full else []
             return replace(diagnosis, findings=findings), notes
     reason = "listing the prefix quotas needs the root role and a serving member"
@@ -267,9 +272,9 @@ def _fetch_members(client: CtlClient, user: str, password: str) -> MembersRespon
             # authentication is disabled. So try without a login, and report the login's error only
             # if that fails too.
             with suppress(CtlRequestError):
-                return client.call(MEMBERS_METHOD, MembersRequest())
+                return with_diagnosis(client.call(MEMBERS_METHOD, MembersRequest()))
             raise
-    return client.call(MEMBERS_METHOD, MembersRequest())
+    return with_diagnosis(client.call(MEMBERS_METHOD, MembersRequest()))
 
 
 def _unseen_members(
@@ -310,14 +315,6 @@ def _is_on_this_machine(target: str) -> bool:
     """Returns whether a gRPC target is on the caller's machine, as the unspecified address is."""
     host = target.rpartition(":")[0].strip("[]")
     return target.startswith("unix:") or is_loopback_host(host) or host in ("", "0.0.0.0", "::")
-
-
-def _serves_reads(views: Mapping[str, MembersResponse], clients: Mapping[str, CtlClient]) -> bool:
-    """Returns whether a linearizable read succeeds through an endpoint that has a leader."""
-    led = {url: clients[url] for url, view in views.items() if responder_state(view).status.leader}
-    request = MemberListRequest(linearizable=True)
-    results = _call_each(led, lambda client: client.call(MEMBER_LIST, request))
-    return not all(isinstance(each, str) for each in results.values())
 
 
 def _fetch_hashes(
@@ -440,9 +437,9 @@ def _format_report(diagnosis: Diagnosis, notes: list[str]) -> Iterator[str]:
     # A problem that several members share is printed once.
     problems: dict[Finding, list[str]] = {}
     for each in diagnosis.findings:
-        problems.setdefault(replace(each, member=""), []).append(each.member)
+        problems.setdefault(replace(each, member="", subject=""), []).append(each.member)
     for each, members in problems.items():
-        names = ", ".join(sorted(filter(None, members)))
+        names = ", ".join(sorted(set(members) - {""}))
         subject = f"{names}: " if names else ""
         yield f"{each.severity.upper()} [{each.check}] {subject}{each.message}."
         yield f"  {each.remedy}."

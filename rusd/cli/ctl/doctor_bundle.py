@@ -13,17 +13,16 @@ from typing import Final
 from google.protobuf.json_format import MessageToJson
 
 import rusd
-from rusd.backup.download import is_stream
 from rusd.cli.ctl.adapter import CtlClient
 from rusd.cli.ctl.connectivity import EndpointUnreachableError, http_get
 from rusd.cli.ctl.errors import CommandError, CtlRequestError
 from rusd.cli.ctl.global_flags import GlobalFlags
 from rusd.client.methods import Method
-from rusd.maintenance.cluster_checks import is_view_of, responder_state
-from rusd.maintenance.diagnostics import display_name
-from rusd.maintenance.local_report import LocalReport
+from rusd.diagnosis.findings import display_name
+from rusd.diagnosis.local_report import LocalReport
+from rusd.diagnosis.views import is_view_of, responder_state
 from rusd.pb.overview_pb2 import DiagnosticsRequest, DiagnosticsResponse, MembersResponse
-from rusd.runtime.files import atomic_output_file
+from rusd.runtime.files import atomic_output_file, is_stream
 from rusd.runtime.terminal import escape_unprintable
 from rusd.runtime.time_format import format_utc_time
 

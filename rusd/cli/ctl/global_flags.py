@@ -1,16 +1,16 @@
 """The global flags of `rusd ctl`: endpoints, timeouts, TLS, credentials and output format."""
 
 import os
-import re
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
+from rusd.cli.ctl.context_members import context_of_endpoints, has_endpoints
 from rusd.cli.ctl.errors import CommandError, ExitCode, bad_arguments_error
 from rusd.cli.ctl.flags import INT, LIST, SECONDS, TEXT, CtlFlag, flag, switch
 from rusd.client.contexts import ContextError, current_context_name, load_context
 from rusd.client.options import CONTEXT_VARIABLE, Options, check_scheme
 from rusd.runtime.redaction import check_no_credentials
-from rusd.runtime.shell import format_command
+from rusd.runtime.shell import format_command, takes_connection_flags
 
 OUTPUT_FORMATS: Final = ("simple", "fields", "json", "protobuf", "table", "yaml")
 _VARIABLE_PREFIX: Final = "ETCDCTL_"
@@ -80,15 +80,13 @@ _CONNECTION_FLAG_NAMES: Final = (
 )
 """The flags that choose the cluster and the identity, which a suggested command repeats."""
 _ENDPOINT_FLAG_NAMES: Final = frozenset(("endpoints", "discovery_srv", "endpoint"))
-"""The flags that name a cluster without a context. The last one belongs to `rusd healthcheck`."""
+"""The flags that name a cluster's members. The last one belongs to `rusd healthcheck`."""
+_OWN_TRUST_FLAG_NAMES: Final = frozenset(
+    ("discovery_srv", "cacert", "cert", "key", "insecure_transport", "insecure_skip_tls_verify")
+)
+"""The flags beside which --endpoints never picks members of the current context."""
 _CLUSTER_FLAG_NAMES: Final = frozenset((*_CONNECTION_FLAG_NAMES, "password", "auth_jwt_token"))
 """The flags whose ETCDCTL_* variables are meant for one cluster, and never apply to a context."""
-CERT_COMMANDS: Final = "rusd cert [a-z-]+"
-_CLIENT_COMMANDS: Final = (
-    "etcdctl|rusd (ctl|doctor|status|quota|standby|upgrade|invite|config|snapshot save|"
-    "archive status|context export)|" + CERT_COMMANDS
-)
-"""Matches the start of a command that takes the global flags."""
 
 WATCH_KEY_VARIABLE: Final = "ETCDCTL_WATCH_KEY"
 WATCH_RANGE_END_VARIABLE: Final = "ETCDCTL_WATCH_RANGE_END"
@@ -149,6 +147,9 @@ class GlobalFlags(NamedTuple):
             raise CommandError(str(error)) from None
         if not (settings.endpoints or settings.discovery_srv):
             raise CommandError("etcdclient: no available endpoints", ExitCode.BAD_CONNECTION)
+        if context and "endpoint" in command_line:
+            command_line = {**command_line, "endpoints": _given_endpoints(command_line)}
+            settings = settings._replace(endpoints=command_line["endpoints"])
         return settings._replace(on_command_line=frozenset(command_line))
 
     @classmethod
@@ -167,9 +168,21 @@ class GlobalFlags(NamedTuple):
             return self
         given = {"token" if name == "auth_jwt_token" else name for name in self.on_command_line}
         try:
-            values = load_context(self.context).settings_beside(given)
+            context = load_context(self.context)
         except ContextError as error:
             raise bad_arguments_error(str(error)) from None
+        values = context.settings_beside(given)
+        is_verified = (
+            context.cacert
+            and not (self.insecure_skip_tls_verify or "cacert" in given)
+            and all(self._replace(**values).client_options().address(x)[1] for x in self.endpoints)
+        )
+        # Safety: a context's credentials must go only to its own cluster.
+        if "endpoints" in given and not (is_verified or has_endpoints(context, self.endpoints)):
+            raise bad_arguments_error(
+                f'--endpoints must be among those of the context "{self.context}" '
+                f"({','.join(context.endpoints)}), or use TLS with that context's CA"
+            )
         # Safety: an empty login must not fall back to the context's certificate, often root's.
         if given & {"user", "token"} and values.get("cert") and not self.user + self.auth_jwt_token:
             name = "user" if "user" in given else "auth-jwt-token"
@@ -196,19 +209,25 @@ class GlobalFlags(NamedTuple):
             flags[name.replace("_", "-")] = "false" if value is False else value
         return flags
 
-    def complete_commands(self, text: str, commands: str = _CLIENT_COMMANDS) -> str:
-        """Adds the `connection_flags` to each client command between backticks in a member's text,
-        unless it has them. `commands` is a regular expression for the start of those commands.
+    def connection_arguments(self) -> list[str]:
+        """Returns the `connection_flags` as a command's arguments."""
+        flags = self.connection_flags().items()
+        return [f"--{name}" if value is True else f"--{name}={value}" for name, value in flags]
 
-        A member does not know how the user reaches it. Pasted without them, its advice would act on
-        whatever listens at the default endpoint.
+    def complete_commands(self, text: str) -> str:
+        """Adds the `connection_flags` to the commands in a text that has no typed ones, such as a
+        member's error message. Such a command is between backticks, and is already quoted.
         """
         flags = format_command("", flags=self.connection_flags())
-        return re.sub(
-            rf"(?<=`)({commands})( [a-z][a-z-]*)*(?=[ `])",
-            lambda match: match[0] + ("" if text.startswith(flags, match.end()) else flags),
-            text,
-        )
+        parts = text.split("`")
+        for index, part in enumerate(parts[1:-1], 1):
+            program, *arguments = part.split(" ")
+            if program == "rusd" and takes_connection_flags(arguments) and flags not in part:
+                # A quoted argument may contain dashes too, but follows the `--` if there is one.
+                plain = part.split("'")[0].split('"')[0]
+                end = plain.index(" -- ") if " -- " in plain else len(part)
+                parts[index] = part[:end] + flags + part[end:]
+        return "`".join(parts)
 
     def client_options(self) -> Options:
         """Returns the options of a `rusd.client` transport, without user and password."""
@@ -231,24 +250,28 @@ class GlobalFlags(NamedTuple):
         )
 
 
+def _given_endpoints(command_line: Mapping[str, Any]) -> tuple[str, ...]:
+    return tuple(command_line.get("endpoints") or command_line.get("endpoint") or ())
+
+
 def _choose_context(command_line: Mapping[str, Any]) -> str:
     """Returns the name of the context to use, or "". Raises `CommandError`.
 
     Flags come before variables, and those before the current context.
     """
-    endpoint_flags = sorted(_ENDPOINT_FLAG_NAMES & command_line.keys())
-    # Safety: a context's credentials must go only to its own endpoints, and the credentials in the
-    # ETCDCTL_* variables must not go to those.
     if "context" in command_line:
-        if endpoint_flags:
-            other = endpoint_flags[0].replace("_", "-")
-            raise bad_arguments_error(f"--context and --{other} are both set: remove one")
+        if "discovery_srv" in command_line:
+            raise bad_arguments_error("--context and --discovery-srv are both set: remove one")
         if not command_line["context"]:
             raise bad_arguments_error("empty string is passed to --context option")
         return str(command_line["context"])
-    if endpoint_flags:
-        return ""
     variables = {name for name in _CLUSTER_FLAG_NAMES if os.environ.get(env_variable_name(name))}
+    if _ENDPOINT_FLAG_NAMES & command_line.keys():
+        # Safety: the credentials in the ETCDCTL_* variables must not go to a context's endpoints,
+        # and a context's only to servers that its CA has verified.
+        if variables or _OWN_TRUST_FLAG_NAMES & command_line.keys():
+            return ""
+        return context_of_endpoints(_given_endpoints(command_line))
     if name := os.environ.get(CONTEXT_VARIABLE):
         if conflicts := sorted(variables & _ENDPOINT_FLAG_NAMES):
             other = env_variable_name(conflicts[0])

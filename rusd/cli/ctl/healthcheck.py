@@ -10,7 +10,6 @@ from rusd.cli.ctl.errors import CommandError, bad_arguments_error
 from rusd.cli.ctl.flags import LIST, CtlFlag, CtlFlagType, flag, switch
 from rusd.cli.ctl.global_flags import GlobalFlags
 from rusd.cli.ctl.session import CommandSession
-from rusd.client.contexts import load_context, machine_directory
 from rusd.runtime.redaction import check_no_credentials
 
 
@@ -39,10 +38,8 @@ def healthcheck(
         check_no_credentials(",".join(endpoint))
     except ValueError as error:
         raise bad_arguments_error(str(error)) from None
-    if name := session.settings.context:
-        # The context of a machine begins with that machine's own member.
-        count = 1 if machine_directory(load_context(name)) else None
-        endpoint = session.settings.endpoints[:count]
+    if session.settings.context:
+        endpoint = session.local_endpoints()
     for each in endpoint:
         _check(each, session.settings._replace(command_timeout=timeout), allow_learner)
 

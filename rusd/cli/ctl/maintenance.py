@@ -68,7 +68,7 @@ def defrag(session: CommandSession, args: tuple[str, ...], cluster: bool, data_d
         _defragment_directory(Path(data_dir))
         return
     failed = False
-    for endpoint in target_endpoints(session, cluster):
+    for endpoint in target_endpoints(session, cluster) if cluster else session.local_endpoints():
         (response,) = call_each_endpoint(
             session, [endpoint], lambda client: client.call(DEFRAGMENT, rpc.DefragmentRequest())
         )

@@ -20,6 +20,7 @@ from rusd.cli.ctl.session import CommandSession
 from rusd.client.methods import Method
 from rusd.config.flag_types import parse_size
 from rusd.pb import quota_pb2 as pb
+from rusd.pb.finding_pb2 import Finding
 from rusd.pb.insight_pb2 import Grouping, UsageRequest
 from rusd.runtime.replicated_rules import KEY_DELIMITER
 
@@ -230,9 +231,9 @@ quota = group(
 )
 
 
-def list_quota_statuses(client: CtlClient) -> Sequence[pb.QuotaStatus]:
-    """Returns the usage of all prefix quotas, also without a quorum. Raises `CtlRequestError`."""
-    return client.call(_LIST_METHOD, pb.QuotaListRequest(serializable=True)).quotas
+def fetch_quota_findings(client: CtlClient) -> Sequence[Finding]:
+    """Returns the prefix quotas' findings, also without a quorum. Raises `CtlRequestError`."""
+    return client.call(_LIST_METHOD, pb.QuotaListRequest(serializable=True)).findings
 
 
 def describe_largest_prefix(client: CtlClient) -> Iterator[str]:

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Self, TypeVar
 
 import click
 
+from rusd.cli.ctl.context_members import follow_members
 from rusd.cli.ctl.errors import CommandError, CtlRequestError, ExitCode, bad_arguments_error
 from rusd.cli.ctl.global_flags import (
-    CERT_COMMANDS,
     FOREVER_S,
     GLOBAL_FLAGS,
     GlobalFlags,
@@ -21,6 +21,7 @@ from rusd.cli.ctl.global_flags import (
 )
 from rusd.cli.ctl.printers import Printer, make_printer
 from rusd.cli.process import die_of
+from rusd.client.contexts import load_context, machine_directory
 from rusd.client.methods import Method, Request, Response
 from rusd.client.options import check_scheme
 from rusd.config.go_literals import format_bool, format_duration
@@ -47,10 +48,14 @@ class CommandSession:
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         """Closes the client, and converts the errors of any command to `CommandError`."""
         if self._client is not None:
+            # A command that only reports a problem, such as a member that is down, has no message.
+            has_run = error is None or (isinstance(error, CommandError) and not error.message)
+            if has_run and self._flags.context:
+                follow_members(self._flags.context, self._client)
             self._client.close()
-        # The errors of `rusd cert` pass on a member's advice, which lacks the connection flags.
+        # Some errors pass on a member's advice, which lacks the connection flags.
         if isinstance(error, CommandError):
-            message = self._flags.complete_commands(error.message, CERT_COMMANDS)
+            message = self._flags.complete_commands(error.message)
             if message != error.message:
                 raise CommandError(message, error.exit_code) from None
         if isinstance(error, CtlRequestError):
@@ -75,6 +80,15 @@ class CommandSession:
         from rusd.cli.ctl.discovery import discover_endpoints
 
         return self._flags._replace(endpoints=discover_endpoints(self._flags))
+
+    def local_endpoints(self) -> tuple[str, ...]:
+        """Returns the endpoints of a command for one member. With a machine's context and without
+        --endpoints, that is the machine's own member, which the context lists first.
+        """
+        settings = self.settings
+        is_implied = settings.context and "endpoints" not in settings.on_command_line
+        is_local = is_implied and machine_directory(load_context(settings.context))
+        return settings.endpoints[: 1 if is_local else None]
 
     @cached_property
     def printer(self) -> Printer:

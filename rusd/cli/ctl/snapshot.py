@@ -32,6 +32,7 @@ from rusd.cli.table import TextTable, format_size
 from rusd.client.methods import ALARM, CONFIRMED_SNAPSHOT, SNAPSHOT, STALE_SNAPSHOT
 from rusd.config.go_literals import format_name
 from rusd.pb.rpc_pb2 import CORRUPT, AlarmRequest, SnapshotRequest, SnapshotResponse
+from rusd.runtime.files import is_stream
 from rusd.runtime.ownership import IS_ETCD_TOOL
 from rusd.runtime.replicated_rules import FENCE_PREFIX
 from rusd.runtime.time_format import format_utc_time
@@ -128,13 +129,15 @@ def save(session: CommandSession, args: tuple[str, ...], consistency: str, fence
     if the member cannot confirm that, unless --consistency=s is given. The download has no timeout
     unless --command-timeout is given.
     """
-    from rusd.backup.download import download, is_stream
+    from rusd.backup.download import download
     from rusd.backup.reader import DigestError
 
     if len(args) != 1:
         raise bad_arguments_error("snapshot save expects one argument")
     settings = session.settings
-    if len(settings.endpoints) != 1 and not settings.context:
+    # etcdctl insists on one endpoint. `rusd snapshot save` takes any member that is current.
+    is_etcdctl = click.get_current_context().command_path.split()[1:] != ["snapshot", "save"]
+    if len(settings.endpoints) != 1 and (is_etcdctl or IS_ETCD_TOOL.get()) and not settings.context:
         raise bad_arguments_error(
             "snapshot must be requested to one selected node,"
             f" not multiple [{' '.join(settings.endpoints)}]"
@@ -221,10 +224,9 @@ def restore(
 
     Run it for every member with the same file, then start them with the same names and URLs.
     """
-    from rusd.backup.restore import RevisionBump
-    from rusd.backup.restore import restore as make
+    from rusd.backup.restore import RevisionBump, restore_staged
     from rusd.statemachine.revision_bump import MAX_FIXED_BUMP
-    from rusd.storage.restore_staging import RestoreError
+    from rusd.storage.restore_staging import RestoreError, staged_restore
 
     if bump_revision == 0 and mark_compacted:
         raise bad_arguments_error(
@@ -240,12 +242,13 @@ def restore(
         bump = RevisionBump.from_flag(bump_revision)
         if bump_revision is None and IS_ETCD_TOOL.get() and not backup.is_from_rusd():
             bump = RevisionBump()
-        announce_bump(bump)
-        with progress_bar("Restoring", backup.size) as advance:
-            try:
-                metadata = make(backup, identity, data, wal_dir, bump, advance)
-            except RestoreError as error:
-                raise CommandError(str(error)) from None
+        try:
+            with staged_restore(data, wal_dir) as staged:
+                announce_bump(bump)
+                with progress_bar("Restoring", backup.size) as advance:
+                    metadata = restore_staged(backup, identity, staged, bump, advance)
+        except RestoreError as error:
+            raise CommandError(str(error)) from None
         if backup.database.meta_page_error is not None:
             click.echo(f"Warning: {args[0]}: {backup.database.meta_page_error}", err=True)
     click.echo(f"Restored revision {metadata.revision} of {args[0]} to {data}")

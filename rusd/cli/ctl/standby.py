@@ -11,7 +11,7 @@ from rusd.cli.ctl.flags import SECONDS, UINT, flag, switch
 from rusd.cli.ctl.session import CommandSession
 from rusd.client.methods import Method, Request
 from rusd.client.standby_methods import ABORT, FOLLOW, MEMBERS_METHOD, PROMOTE, STATUS
-from rusd.maintenance.standby_status import add_other_members
+from rusd.diagnosis.standby_status import add_other_members
 from rusd.pb import standby_pb2 as pb
 from rusd.pb.overview_pb2 import MembersRequest
 from rusd.runtime.terminal import escape_unprintable

@@ -1,6 +1,5 @@
 """`rusd status`: shows every member in one table."""
 
-from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from math import inf
 
@@ -11,11 +10,11 @@ from rusd.cli.ctl.endpoint import call_each_endpoint
 from rusd.cli.ctl.errors import CommandError, unsupported_format_error
 from rusd.cli.ctl.printers import encode_go_json
 from rusd.cli.ctl.session import CommandSession
+from rusd.cli.ctl.views import with_diagnosis
 from rusd.cli.table import TextTable, format_size
 from rusd.client.standby_methods import MEMBERS_METHOD
-from rusd.maintenance.archive_status import latest_archive_status, recovery_point_age
-from rusd.maintenance.cluster_checks import diagnose, most_complete_view, responder_state
-from rusd.maintenance.diagnostics import Finding, Severity, display_name
+from rusd.diagnosis.archive_status import latest_archive_status, recovery_point_age
+from rusd.diagnosis.views import most_complete_view, responder_state, sees_quorum
 from rusd.pb.overview_pb2 import MembersRequest, MembersResponse, MemberState
 from rusd.runtime.time_format import format_time_span, format_utc_time
 
@@ -52,9 +51,8 @@ def status(session: CommandSession, args: tuple[str, ...]) -> None:
     if session.printer.name not in ("simple", "table", "json"):
         raise unsupported_format_error(session.printer.name)
     view = _fetch_view(session)
-    findings = diagnose({"": view}, {}).findings
     members = sorted(
-        (_member_status(each, view, findings) for each in view.members), key=lambda each: each.name
+        (_member_status(each, view) for each in view.members), key=lambda each: each.name
     )
     backup_age_s = _backup_age_s(view)
     if session.printer.name == "json":
@@ -71,7 +69,7 @@ def status(session: CommandSession, args: tuple[str, ...]) -> None:
             click.echo(f"Context: {session.settings.context}")
         backup = "never" if backup_age_s == inf else f"{format_time_span(backup_age_s)} ago"
         click.echo(TextTable(_TITLES, [_row(x, backup) for x in members]).render_boxed(), nl=False)
-        if findings:
+        if view.findings:
             click.echo(f"There are problems, which `{session.suggest('rusd doctor')}` explains.")
     if any(each.health in ("unhealthy", "unreachable") for each in members):
         raise CommandError
@@ -79,14 +77,14 @@ def status(session: CommandSession, args: tuple[str, ...]) -> None:
 
 def _fetch_view(session: CommandSession) -> MembersResponse:
     """Returns the state of all members. Raises `CtlRequestError`."""
-    view = session.call(MEMBERS_METHOD, MembersRequest())
-    if responder_state(view).status.leader:
+    view = with_diagnosis(session.call(MEMBERS_METHOD, MembersRequest()))
+    if sees_quorum(view) and responder_state(view).status.leader:
         return view
     # A member that is cut off would call all others unreachable, although they may serve.
     views = call_each_endpoint(
         session,
         list(session.settings.endpoints),
-        lambda client: client.call(MEMBERS_METHOD, MembersRequest()),
+        lambda client: with_diagnosis(client.call(MEMBERS_METHOD, MembersRequest())),
     )
     return most_complete_view([view, *(x for x in views if isinstance(x, MembersResponse))])
 
@@ -102,22 +100,14 @@ def _role(state: MemberState) -> str:
     return "leader" if state.status.leader == state.member.ID else "follower"
 
 
-def _member_status(
-    state: MemberState, view: MembersResponse, findings: Sequence[Finding]
-) -> _MemberStatus:
-    identity = state.member.name, f"{state.member.ID:x}", _role(state)
+def _member_status(state: MemberState, view: MembersResponse) -> _MemberStatus:
+    identity = state.member.name, f"{state.member.ID:x}", _role(state), state.health
     if not state.HasField("status"):
-        return _MemberStatus(*identity, "unreachable")
-    severities = {each.severity for each in findings if each.member == display_name(state.member)}
-    if state.status.errors or not state.status.leader or Severity.CRITICAL in severities:
-        health = "unhealthy"
-    else:
-        health = "warning" if severities else "ok"
+        return _MemberStatus(*identity)
     commit = max(each.status.raftIndex for each in view.members)
     expiry = state.report.certificate_expiry
     return _MemberStatus(
         *identity,
-        health,
         version=state.rusd_version,
         lag=max(0, commit - state.status.raftAppliedIndex),
         size=state.status.dbSize,

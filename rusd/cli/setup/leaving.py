@@ -13,7 +13,7 @@ from rusd.client.errors import StatusError
 from rusd.client.methods import Method, Request, Response
 from rusd.client.options import Options
 from rusd.config.machine import MACHINE_FILE, retire_machine
-from rusd.maintenance.diagnostics import display_name
+from rusd.diagnosis.findings import display_name
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.machine_pb2 import MachineRecord
 from rusd.raft.quorum import is_majority

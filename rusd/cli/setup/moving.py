@@ -16,7 +16,7 @@ from rusd.cli.setup.machine import Machine, Place, Request
 from rusd.cli.setup.survey import Survey
 from rusd.config import ConfigError
 from rusd.config.url import Url
-from rusd.maintenance.diagnostics import display_name
+from rusd.diagnosis.findings import display_name
 from rusd.pb.rpc_pb2 import Member
 from rusd.runtime.shell import format_command
 

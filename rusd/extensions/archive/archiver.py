@@ -16,6 +16,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from rusd.config import Config, ConfigError
+from rusd.diagnosis.findings import Finding
+from rusd.diagnosis.problems import Problem
 from rusd.extensions.archive.clock import WallClocks
 from rusd.extensions.archive.context import ArchiveContext, StoreClient
 from rusd.extensions.archive.errors import ArchiveError, ConflictError
@@ -25,7 +27,6 @@ from rusd.extensions.archive.objectstore.interface import StoreError
 from rusd.extensions.archive.status import ArchiveStatus
 from rusd.extensions.archive.status_relay import StatusRelay
 from rusd.extensions.archive.writer_lock import WriterLock
-from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
 from rusd.maintenance.setting_table import ARCHIVE_URL, NO_ARCHIVE
 from rusd.node.leadership.policy import LeadershipPolicy
 from rusd.node.leadership.ranking import TransferReason
@@ -269,12 +270,8 @@ class Archiver:
         store access. `report` covers cluster-wide failures.
         """
         if self._local_failure:
-            yield Finding(
-                DoctorCheck.BACKUP,
-                Severity.CRITICAL,
-                f"it cannot write the cluster's archive: {self._local_failure}",
-                "Give it the same packages, credentials and --archive-key-file as the other "
-                "members. Until then, it yields leadership when it can",
+            yield Problem.ARCHIVE_UNWRITABLE.found(
+                f"it cannot write the cluster's archive: {self._local_failure}"
             )
         if self._session is not None:
             yield from self._session.findings()

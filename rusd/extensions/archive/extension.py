@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from rusd.api.rpc import Rpc
 from rusd.config import Config
+from rusd.diagnosis.findings import Finding
 from rusd.extensions.archive.archiver import Archiver, import_leader_modules, load_keyring
 from rusd.extensions.archive.clock import CommitTimes
 from rusd.extensions.archive.context import ArchiveContext, ArchiveCounters, StoreOpener
@@ -15,7 +16,6 @@ from rusd.extensions.archive.metrics import archive_families
 from rusd.extensions.archive.objectstore import connect
 from rusd.extensions.archive.query_client import QueryClient
 from rusd.extensions.archive.service import ArchiveQueryService
-from rusd.maintenance.diagnostics import Finding
 from rusd.maintenance.setting_table import NO_ARCHIVE
 from rusd.node.environment import Environment
 from rusd.pb.overview_pb2 import Report

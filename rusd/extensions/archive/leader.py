@@ -16,6 +16,8 @@ from math import inf
 from typing import Final
 
 from rusd.backup.producer import BackupError
+from rusd.diagnosis.findings import Finding
+from rusd.diagnosis.problems import Problem
 from rusd.extensions.archive.base_backup import take_base_backup
 from rusd.extensions.archive.catalog import (
     OBJECT_ERRORS,
@@ -41,7 +43,6 @@ from rusd.extensions.archive.takeover import (
     read_timeline_end,
 )
 from rusd.extensions.archive.writer import SegmentWriter, matches_applied_log
-from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
 from rusd.pb import archive_pb2 as pb
 from rusd.runtime.tasks import repeat
 from rusd.runtime.worker_process import WorkerProcess
@@ -257,33 +258,24 @@ class ArchiveSession:
         """Yields `rusd doctor` warnings for archive problems that do not stop archiving: ambiguous
         timelines, failing retention and clock skew.
         """
-        warning = partial(Finding, DoctorCheck.BACKUP, Severity.WARNING)
         if self._rival_timelines:
-            yield warning(
+            yield Problem.ARCHIVE_HAS_OTHER_TIMELINES.found(
                 "the archive has other timelines "
                 f"({', '.join(self._rival_timelines[:3])}), so a restore of this cluster "
-                f"needs --timeline {self._timeline.name}",
-                "If this cluster has lost data, restore it from one of them. Otherwise give other "
-                "clusters their own --archive-url. Run `rusd archive delete` for an old timeline "
-                "only when you no longer need to restore from it",
+                f"needs --timeline {self._timeline.name}"
             )
         if error := self._errors_by_task.get("retention"):
-            yield warning(
-                f"the archive's retention fails: {error}",
-                "Check that the credentials may delete objects",
-            )
+            yield Problem.ARCHIVE_RETENTION_FAILS.found(f"the archive's retention fails: {error}")
         ahead_s = self._writer.time_ms / 1000 - self._context.environment.time()
         if ahead_s > self._limits.heartbeat_interval_s and not self._clocks.skew:
-            yield warning(
+            yield Problem.ARCHIVE_LABELS_AHEAD.found(
                 f"the archive's time labels are {ahead_s:.0f} s ahead of its clock, so a restore "
-                "to a recent time is refused until then",
-                "Check the clock. Restore by revision, or start over with another --archive-url",
+                "to a recent time is refused until then"
             )
         if skew := self._clocks.skew:
-            yield warning(
+            yield Problem.ARCHIVE_CLOCK_DIFFERS.found(
                 f"its clock is {abs(skew):.0f} s {'ahead of' if skew > 0 else 'behind'} the object "
-                "store's, so a restore to a time may be refused",
-                "Synchronize both clocks with NTP",
+                "store's, so a restore to a time may be refused"
             )
 
     # Batching changes into segments, and hashing the state that they lead to.

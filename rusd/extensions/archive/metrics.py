@@ -2,8 +2,8 @@
 
 from collections.abc import Callable
 
+from rusd.diagnosis.archive_status import recovery_point_age
 from rusd.extensions.archive.archiver import Archiver
-from rusd.maintenance.archive_status import recovery_point_age
 from rusd.pb.overview_pb2 import Archive
 from rusd.runtime.metric_family import MetricFamily, counter, gauge
 

@@ -3,8 +3,8 @@
 from dataclasses import dataclass
 from math import inf
 
+from rusd.diagnosis.archive_status import recovery_point_age
 from rusd.extensions.archive.limits import ArchiveLimits
-from rusd.maintenance.archive_status import recovery_point_age
 from rusd.pb.archive_pb2 import Header
 from rusd.pb.overview_pb2 import Archive
 

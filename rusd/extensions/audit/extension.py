@@ -9,10 +9,11 @@ from typing import Final
 from rusd.api.rpc import Rpc
 from rusd.config import Config, ConfigError
 from rusd.config.validate import check_audit_log
+from rusd.diagnosis.findings import Finding
+from rusd.diagnosis.problems import Problem
 from rusd.extensions.audit.auditor import Auditor
 from rusd.extensions.audit.targets import TargetFinder
 from rusd.extensions.audit.writer import AuditWriter, open_audit_sink
-from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
 from rusd.maintenance.setting_table import AUDIT_LOG, AUDIT_STREAMS
 from rusd.node.environment import Environment
 from rusd.runtime.files import exists, is_regular_file
@@ -82,12 +83,8 @@ class AuditExtension(Extension):
     def findings(self) -> Iterator[Finding]:
         if self._failure:
             effect = f"it still writes to {self._output}" if self._output else "it audits nothing"
-            yield Finding(
-                DoctorCheck.SETTINGS,
-                Severity.CRITICAL,
-                f"it cannot use the cluster's audit-log ({self._failure}), so {effect}",
-                "Let the member write to that path, which it retries by itself, or choose another "
-                "with `rusd config set audit-log PATH`",
+            yield Problem.AUDIT_LOG_UNUSABLE.found(
+                f"it cannot use the cluster's audit-log ({self._failure}), so {effect}"
             )
 
     async def stop(self) -> None:

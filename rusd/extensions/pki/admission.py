@@ -10,8 +10,8 @@ from functools import partial
 from typing import Final
 
 from rusd.config.url import parse_url
+from rusd.diagnosis.findings import display_name
 from rusd.extensions.pki.sync import RetryLaterError
-from rusd.maintenance.diagnostics import display_name
 from rusd.membership.reconfiguration import MAX_READ_REPLICAS, MembershipChanger
 from rusd.membership.rejoin import RETRYABLE_CHANGE_ERRORS
 from rusd.node.errors import NotEnoughStartedError, UnhealthyError

@@ -5,11 +5,11 @@ from typing import Final
 
 from cryptography import x509
 
-from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
+from rusd.diagnosis.findings import Finding, format_arguments
+from rusd.diagnosis.problems import Problem, as_positional
 from rusd.pb import pki_pb2 as pb
 from rusd.pki import state as pki
 from rusd.pki.ledger import Ledger
-from rusd.runtime.shell import quote_word
 from rusd.runtime.time_format import format_utc_time
 
 _WARNING_S: Final = 30 * pki.DAY_S
@@ -28,19 +28,25 @@ def holder_of(record: pb.Record) -> str:
     return f"the exported context {record.holder}" if record.holder else record.user
 
 
+def _renewal(record: pb.Record) -> tuple[list[str], str]:
+    """Returns the arguments that replace a USER or a MEMBER record, and what to do afterwards."""
+    holder = as_positional(record.holder)
+    if record.kind == pb.Record.MEMBER:
+        return ["cert", "member", "--host=HOST", *holder], " and install its files"
+    if user := pki.console_user(record):
+        return ["cert", "console", *as_positional(user)], " and import its file into the browser"
+    if record.holder:
+        return ["context", "export", *holder], ", remove the old context, and import that file"
+    if record.user == pki.KUBERNETES_USER:
+        return ["cert", "kubeadm"], " and install its files"
+    then = ", with --browser if a browser uses it, and install its files"
+    return ["cert", "issue", *as_positional(record.user)], then
+
+
 def renewal_advice(record: pb.Record) -> str:
     """Returns how to replace the certificate of a USER or a MEMBER record."""
-    if record.kind == pb.Record.MEMBER:
-        return f"`rusd cert member {quote_word(record.holder)} --host HOST` and install its files"
-    if user := pki.console_user(record):
-        return f"`rusd cert console {quote_word(user)}` and import its file into the browser"
-    if record.holder:
-        export = f"`rusd context export {quote_word(record.holder)}`"
-        return f"{export}, remove the old context, and import that file"
-    if record.user == pki.KUBERNETES_USER:
-        return "`rusd cert kubeadm` and install its files"
-    issue = f"`rusd cert issue {quote_word(record.user)}`"
-    return f"{issue}, with --browser if a browser uses it, and install its files"
+    arguments, then = _renewal(record)
+    return format_arguments(arguments) + then
 
 
 def revoke_command(record: pb.Record) -> str:
@@ -77,12 +83,12 @@ class IssuedExpiry:
         for record in self._next():
             if record.expires_at - now < _WARNING_S:
                 verb = "has expired" if pki.has_expired(record, now) else "expires"
-                yield Finding(
-                    DoctorCheck.CERTIFICATES,
-                    Severity.WARNING,
-                    f"the certificate of {holder_of(record)} {verb} at "
-                    f"{format_utc_time(record.expires_at)}",
-                    f"Run {renewal_advice(record)}. If it is unused, run {revoke_command(record)}",
+                renewal, then = _renewal(record)
+                serial = record.serial[: pki.SHORT_SERIAL_DIGITS]
+                when = format_utc_time(record.expires_at)
+                message = f"the certificate of {holder_of(record)} {verb} at {when}"
+                yield Problem.ISSUED_CERTIFICATE_EXPIRES.found(
+                    message, subject=serial, serial=serial, renewal=renewal, then=then
                 )
 
     def _next(self) -> list[pb.Record]:

@@ -10,6 +10,8 @@ from typing import Final
 
 from rusd.api.rpc import Rpc
 from rusd.config import Config
+from rusd.diagnosis.findings import Finding
+from rusd.diagnosis.problems import Problem
 from rusd.extensions.pki.expiry import IssuedExpiry
 from rusd.extensions.pki.holders import HolderTracker
 from rusd.extensions.pki.keeper import StateKeeper
@@ -17,7 +19,6 @@ from rusd.extensions.pki.service import PkiService
 from rusd.extensions.pki.shared_trust import SharedTrustFollower
 from rusd.extensions.pki.succession import NOTICE_INTERVAL_S, NoticeSender
 from rusd.extensions.pki.sync import LedgerSync, RetryLaterError
-from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
 from rusd.node.environment import REAL_ENVIRONMENT, Environment
 from rusd.pb import pki_pb2 as pb
 from rusd.pki import state as pki
@@ -128,18 +129,15 @@ class PkiExtension(Extension):
 
     def findings(self) -> Iterator[Finding]:
         state = self.ledger.cas
-        problems = []
         if self._keeper.error:
-            problems.append((self._keeper.error, "Correct that; the member keeps trying"))
+            yield Problem.PKI_UPDATE_FAILS.found(self._keeper.error)
         ca = pki.decode(pki.trusted(state, "client")[-1].certificate)
         if len(pki.trusted(state, "client")) > 1:
             message = "a CA rotation is unfinished, so the previous CA is still trusted"
-            problems.append((message, "Run `rusd cert rotate-ca`"))
+            yield Problem.ROTATION_UNFINISHED.found(message)
         elif pki.expiry(ca) - self._environment.time() < _CA_WARNING_S:
             message = f"the cluster's CA expires on {ca.not_valid_after_utc:%Y-%m-%d}"
-            problems.append((message, "Run `rusd cert rotate-ca`"))
-        for message, remedy in problems:
-            yield Finding(DoctorCheck.CERTIFICATES, Severity.WARNING, message, remedy)
+            yield Problem.CA_EXPIRES.found(message)
         yield from self._recovery_key_findings()
         yield from self._notices.findings()
         yield from self._follower.findings()
@@ -147,18 +145,15 @@ class PkiExtension(Extension):
         yield from self._expiry.findings()
 
     def _recovery_key_findings(self) -> Iterator[Finding]:
-        warning = partial(Finding, DoctorCheck.BACKUP, Severity.WARNING)
         state = self.ledger.cas
         if state.requires_records and not state.recovery_key.version:
-            yield warning(
+            yield Problem.NO_RECOVERY_KEY.found(
                 "the cluster has no recovery key, so no backup has its CAs, and the loss of all "
-                "machines would lock out every client",
-                "Run `rusd cert recovery-key FILE`",
+                "machines would lock out every client"
             )
         if os.path.exists(path := self._keeper.directory.path / RECOVERY_KEY_FILE):
-            yield warning(
-                f"the recovery key is still in {path}", f"Move that file away. {WHERE_TO_KEEP}"
-            )
+            message = f"the recovery key is still in {path}"
+            yield Problem.RECOVERY_KEY_ON_MACHINE.found(message, where=WHERE_TO_KEEP)
 
     def end_calls(self) -> None:
         self._service.stop()

@@ -2,8 +2,9 @@
 
 from collections.abc import Callable, Iterator
 
+from rusd.diagnosis.findings import Finding, display_name
+from rusd.diagnosis.problems import Problem
 from rusd.extensions.pki.keeper import StateKeeper
-from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity, display_name
 from rusd.pb import pki_pb2 as pb
 from rusd.pb.rpc_pb2 import Member
 from rusd.pki import state as pki
@@ -63,30 +64,24 @@ class HolderTracker:
         machines = ledger.machine_records.values()
         has_former = ledger.unlisted or any(x.is_revoked and x.file == "peer" for x in machines)
         for member in self._returned_members():
-            yield Finding(
-                DoctorCheck.CERTIFICATES,
-                Severity.CRITICAL,
+            yield Problem.REMOVED_MEMBER_RETURNED.found(
                 f"{display_name(member)} was removed, but a recovery that had missed the removal "
                 "has made it a member again",
-                f"Run `rusd ctl member remove {member.ID:x}`",
+                subject=member.ID,
+                id=f"{member.ID:x}",
             )
         for member in self._without_records(flagged=True) if has_former else ():
-            yield Finding(
-                DoctorCheck.CERTIFICATES,
-                Severity.WARNING,
+            yield Problem.ADMITS_FORMER_MACHINES.found(
                 f"{display_name(member)} runs with flags, so it still admits former machines",
-                "Replace it with a machine from `rusd join`",
+                subject=member.ID,
             )
         if has_former and any(
             not (each.key or each.is_revoked) and each.kind in (pb.Record.USER, pb.Record.MEMBER)
             for each in ledger.records.values()
         ):
-            yield Finding(
-                DoctorCheck.CERTIFICATES,
-                Severity.WARNING,
+            yield Problem.KEYS_UNRECORDED.found(
                 "a former machine could forge the certificates that version 0.4.0 has issued, "
-                "because their keys are not recorded",
-                "Run `rusd cert rotate-ca`",
+                "because their keys are not recorded"
             )
 
     def _returned_members(self) -> list[Member]:

@@ -9,10 +9,10 @@
 from collections.abc import Iterator
 from typing import Final
 
+from rusd.diagnosis.findings import display_name
 from rusd.extensions.pki.expiry import holder_of, renewal_advice, revoke_command
 from rusd.extensions.pki.keeper import StateKeeper
 from rusd.extensions.pki.sync import LedgerSync, Responses, is_complete
-from rusd.maintenance.diagnostics import display_name
 from rusd.pb import pki_pb2 as pb
 from rusd.pki import state as pki
 from rusd.pki.state import PkiError

@@ -6,15 +6,15 @@ from typing import Final
 
 from rusd.config.machine import read_machine, update_machine
 from rusd.config.url import parse_url
+from rusd.diagnosis.findings import Finding
+from rusd.diagnosis.problems import Problem
 from rusd.extensions.pki.keeper import StateKeeper
-from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
 from rusd.maintenance.setting_table import extract_ca_certificates
 from rusd.node.errors import TimedOutError
 from rusd.pb.machine_pb2 import MachineRecord
 from rusd.pki.authority import LOCAL_HOSTS
 from rusd.pki.directory import SharedTrust, canonical_host
 from rusd.pki.state import PkiError
-from rusd.runtime.shell import format_command
 from rusd.server.extension import Node, ReplicatedState
 from rusd.statemachine.entry import RequestKind
 
@@ -64,13 +64,10 @@ class SharedTrustFollower:
         """Reports client CAs that an operator has added to this member's file alone."""
         if self._keeper.shared is not None and self._keeper.appended_cas:
             path = str(self._keeper.directory.path / "client-ca.crt")
-            command = format_command("rusd config set client-ca", path)
-            yield Finding(
-                DoctorCheck.CERTIFICATES,
-                Severity.WARNING,
+            yield Problem.CLIENT_CA_UNSHARED.found(
                 f"{path} has a CA that the cluster's setting lacks, so other members may reject "
                 "that CA's clients",
-                f"Run `{command}` on its machine, or remove the CA from that file",
+                path=path,
             )
 
     def _invalidate(self) -> None:

@@ -4,7 +4,8 @@ import asyncio
 from collections.abc import Iterator
 from typing import Final
 
-from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
+from rusd.diagnosis.findings import Finding
+from rusd.diagnosis.problems import Problem
 from rusd.membership.credentials import BootstrapRpc
 from rusd.membership.probe import probe
 from rusd.pb.membership_pb2 import ProbeRequest
@@ -52,10 +53,8 @@ class NoticeSender:
     def findings(self) -> Iterator[Finding]:
         """Reports the lost machines that have not retired."""
         for url in sorted(self._remaining):
-            yield Finding(
-                DoctorCheck.HISTORY,
-                Severity.CRITICAL,
+            yield Problem.PREDECESSOR_RUNS.found(
                 f"the cluster that this one was restored from still runs at {url}, and clients "
                 "trust both. It has gone on accepting writes, or has another recovery key",
-                "Stop the machines of one of the two clusters",
+                subject=url,
             )

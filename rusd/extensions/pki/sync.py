@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Final
 
+from rusd.diagnosis.findings import display_name
 from rusd.extensions.pki.keeper import StateKeeper
-from rusd.maintenance.diagnostics import display_name
 from rusd.node.linearizable_read import UNCONFIRMED_READ_ERRORS
 from rusd.pb import pki_pb2 as pb
 from rusd.peers.errors import PeerCallError

@@ -14,8 +14,9 @@ from google.protobuf.empty_pb2 import Empty
 from rusd.client import errors
 from rusd.client.errors import StatusError, is_transient
 from rusd.client.options import resolve_options
+from rusd.diagnosis.problems import Problem
 from rusd.extensions.standby.context import STATUS_RPC
-from rusd.extensions.standby.controller import STOPPED_REMEDY, StandbyController
+from rusd.extensions.standby.controller import StandbyController
 from rusd.extensions.standby.errors import (
     EXPECTED_ERRORS,
     HistoryConflictError,
@@ -51,6 +52,7 @@ from rusd.statemachine.revision_bump import (
 
 DEFAULT_TIMEOUT_S: Final = 10.0
 """How long a promotion may plan to hold writes without --timeout."""
+_STOPPED_REMEDY: Final = Problem.STANDBY_STOPPED.found().remedy
 _MAX_ENDPOINTS: Final = 32
 _DEFERRED_LEASES_TIMEOUT_S: Final = 600.0
 _SOURCE_ELECTION_TIMEOUT_S: Final = CALL_TIMEOUT_S
@@ -249,7 +251,7 @@ class StandbyCommands:
         monitor = self._monitor
         if state.phase == pb.STOPPED:
             raise StandbyError(
-                f"the standby has stopped following: {state.reason}; {STOPPED_REMEDY}"
+                f"the standby has stopped following: {state.reason}. {_STOPPED_REMEDY}"
             )
         if state.phase != pb.FOLLOWING:
             raise StandbyError("the standby is copying a new snapshot; see `rusd standby status`")
@@ -455,8 +457,8 @@ class StandbyCommands:
                 # that cluster.
                 if state.phase == pb.STOPPED:
                     raise StandbyError(
-                        f"revision {revision} is compacted, so the histories cannot be compared;"
-                        f" {STOPPED_REMEDY}"
+                        f"revision {revision} is compacted, so the histories cannot be compared."
+                        f" {_STOPPED_REMEDY}"
                     ) from None
                 check_history(state, revision, source)
         await context.transition(

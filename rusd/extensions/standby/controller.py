@@ -6,6 +6,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
+from rusd.diagnosis.findings import Finding
+from rusd.diagnosis.problems import Problem
 from rusd.extensions.standby.availability import Availability
 from rusd.extensions.standby.certificates import copy_certificates
 from rusd.extensions.standby.circuit_breaker import CircuitBreaker
@@ -40,7 +42,6 @@ from rusd.extensions.standby.users import (
     observe_trusted_source,
 )
 from rusd.extensions.standby.verify import PeriodicVerifier
-from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
 from rusd.mvcc.store.errors import BackendError
 from rusd.node.leadership.ranking import TransferReason
 from rusd.node.lease_renewal import LeaseRenewer
@@ -66,14 +67,6 @@ _PROBLEM_TTL_S: Final = 5.0
 """How long the error of a job that runs until it fails is reported after that job has restarted."""
 _MAX_HEALTHY_LAG_S: Final = 30.0
 
-STOPPED_REMEDY: Final = (
-    "if this copy is the right one, run `rusd standby promote --force`; otherwise stop all members,"
-    " move their data directories away, and start them again"
-)
-UNFENCED_REMEDY: Final = (
-    "This cluster keeps trying to fence it. If it is gone for good, end that with"
-    " `rusd standby abort`"
-)
 _FENCE_JOB: Final = "fence"
 
 _Job = Callable[[], Awaitable[None]]
@@ -410,36 +403,26 @@ class StandbyController:
         """
         role = self._role
         state = self._role.state
-        finding = partial(Finding, DoctorCheck.STANDBY)
         for path in previous_copies(self.context) if state.version else ():
-            yield finding(
-                Severity.WARNING,
-                f"the standby has been reseeded, and its previous copy is in {path}",
-                "Delete that file, unless the source was restored or rolled back: then it may have"
-                " the only copy of the lost writes",
-            )
+            message = f"the standby has been reseeded, and its previous copy is in {path}"
+            yield Problem.STANDBY_PREVIOUS_COPY.found(message, subject=path)
         if status := self.availability.missing_protection:
-            cause, _, remedy = status.message.removeprefix("rusd: ").partition(": ")
-            yield finding(Severity.CRITICAL, f"no client is served: {cause}", remedy.capitalize())
+            cause, _, advice = status.message.removeprefix("rusd: ").partition(": ")
+            message = f"no client is served: {cause}"
+            yield Problem.STANDBY_UNPROTECTED.found(message, advice=advice.capitalize())
         if state.phase == pb.STOPPED:
             message = f"the standby has stopped following: {state.reason}"
-            yield finding(
-                Severity.CRITICAL, message, STOPPED_REMEDY[0].upper() + STOPPED_REMEDY[1:]
-            )
+            yield Problem.STANDBY_STOPPED.found(message)
         elif state.must_fence:
-            yield finding(Severity.WARNING, self.problem, UNFENCED_REMEDY)
-        elif problem := self.problem:
-            remedy = "Fix that cause; the member keeps retrying"
-            if role.is_standby and role.has_complete_copy and self.monitor.member is None:
-                remedy = (
-                    "Check the source, the network and the --standby-* flags; the member keeps"
-                    " retrying. If the source is lost, see"
-                    " docs/operations/standby.md"
-                )
-            yield finding(Severity.WARNING, problem, remedy)
+            yield Problem.OLD_PRIMARY_UNFENCED.found(self.problem)
+        elif text := self.problem:
+            is_cut_off = role.is_standby and role.has_complete_copy and self.monitor.member is None
+            problem = (
+                Problem.STANDBY_SOURCE_UNREACHABLE if is_cut_off else Problem.STANDBY_JOB_FAILS
+            )
+            yield problem.found(text)
         elif not role.has_complete_copy:
-            remedy = "Wait; `rusd standby status` shows the progress"
-            yield finding(Severity.WARNING, "the standby is still copying its source", remedy)
+            yield Problem.STANDBY_COPYING.found("the standby is still copying its source")
         elif self.monitor.lag_s > _MAX_HEALTHY_LAG_S:
             message = f"the standby is {self.monitor.lag_s:.0f} s behind its source"
-            yield finding(Severity.WARNING, message, "Check the network, and this member's CPU use")
+            yield Problem.STANDBY_LAGGING.found(message)

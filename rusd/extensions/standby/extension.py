@@ -6,13 +6,13 @@ from importlib import import_module
 from rusd.api.errors import status_of
 from rusd.api.rpc import Rpc
 from rusd.config import Config
+from rusd.diagnosis.findings import Finding
 from rusd.extensions.standby.commands import StandbyCommands
 from rusd.extensions.standby.context import SEED_LIMITS, SeedLimits, StandbyContext
 from rusd.extensions.standby.controller import StandbyController
 from rusd.extensions.standby.metrics import standby_families
 from rusd.extensions.standby.monitor import check_source_before_bootstrap
 from rusd.extensions.standby.service import StandbyService
-from rusd.maintenance.diagnostics import Finding
 from rusd.node.environment import Environment, configure_grpc
 from rusd.pb.overview_pb2 import Report
 from rusd.runtime.log import Logger

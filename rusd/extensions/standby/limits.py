@@ -14,11 +14,11 @@ from rusd.client import methods
 from rusd.client.errors import StatusError
 from rusd.config import Config
 from rusd.config.url import parse_url
+from rusd.diagnosis.findings import display_name
 from rusd.extensions.standby.context import StandbyContext
 from rusd.extensions.standby.errors import SwitchoverError
 from rusd.extensions.standby.remote import CALL_TIMEOUT_S, Observation, is_too_large
 from rusd.extensions.standby.verify import KeyPages
-from rusd.maintenance.diagnostics import display_name
 from rusd.mvcc.store.encoding import varint
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.pb import rpc_pb2 as rpc

@@ -26,8 +26,8 @@ from rusd.node.environment import Environment
 from rusd.node.errors import BootstrapError
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2 as pb
+from rusd.runtime.fences import is_fence
 from rusd.runtime.shell import format_command
-from rusd.statemachine.standby import is_fence
 from rusd.wire.grpc import Status
 
 POLL_INTERVAL_S: Final = 1.0

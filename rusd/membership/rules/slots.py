@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from rusd.config.url import find_same_urls
+from rusd.diagnosis.problems import LOST_VOTER_ADVICE
 from rusd.membership.local import (
     DataDirState,
 )
@@ -22,14 +23,8 @@ from rusd.pb.rpc_pb2 import Member, MemberListResponse
 from rusd.raft.quorum import is_majority
 from rusd.statemachine.ids import learner_origin_from_id
 
-LOST_VOTER_ADVICE: Final = (
-    "If a voter that the quorum needs is permanently lost, accept the loss of any writes that only "
-    "it has: restart the member with the highest revision once with `rusd --force-new-cluster`, "
-    "and the others with --join and empty data directories"
-)
-"""How an operator ends the wait of a cluster that needs a voter which does not respond."""
 RECOVER_ADVICE: Final = "If a quorum is permanently lost, run `rusd recover` on a machine with data"
-"""The same, for a machine from `rusd init` or `rusd join`."""
+"""Replaces `LOST_VOTER_ADVICE` on a machine from `rusd init` or `rusd join`."""
 
 
 def take_slot(facts: Facts, running: Sequence[ProbeResult], listing: ProbeResult) -> StartupAction:

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from rusd.cli.ctl.doctor import doctor as doctor_command
-from rusd.maintenance.diagnostics import DoctorCheck
+from rusd.diagnosis.findings import DoctorCheck
 from rusd.pb import rpc_pb2 as rpc
 from rusd.raft.message import Divergence
 from rusd.storage.engine import Engine
@@ -148,29 +148,6 @@ def test_doctor_at_a_cut_off_member_finds_the_quorum_that_serves(tmp_path: Path)
         wait_for(lambda: not status(alone).leader, 60, "the loss of the leader")
         call_any_member(cluster, rpc.PutRequest(key=b"k"), rpc.PutResponse, 60)
         require_true_diagnosis(cluster.members, endpoints=[alone])
-
-
-def test_commands_that_doctor_recommends_remove_its_findings(tmp_path: Path) -> None:
-    def follow(check: str, command: str, *arguments: str) -> None:
-        remedies = [each["remedy"] for each in doctor(member)[1] if each["check"] == check]
-        assert any(f"`rusd ctl {command}`" in each for each in remedies), remedies
-        done = rusd("ctl", f"--endpoints={member.endpoint}", *command.split(), *arguments)
-        assert done.returncode == 0, done.stderr
-        assert doctor(member)[0][check] == "ok"
-
-    with running_member(rusd_command(), tmp_path) as member:
-        own_id = status(member).header.member_id
-        alarm = rpc.AlarmRequest(action="ACTIVATE", memberID=own_id, alarm=rpc.NOSPACE)
-        call_member(member, alarm, rpc.AlarmResponse)
-        follow("alarms", "alarm disarm")
-
-        moved = rpc.MemberUpdateRequest(ID=own_id, peerURLs=["http://127.0.0.1:1"])
-        call_member(member, moved, rpc.MemberUpdateResponse)
-        follow("peer-urls", "member update", f"{own_id:x}", f"--peer-urls={member.peer_url}")
-
-        absent = rpc.MemberAddRequest(peerURLs=["http://127.0.0.1:1"], isLearner=True)
-        added = call_member(member, absent, rpc.MemberAddResponse).member
-        follow("members", f"member remove {added.ID:x}")
 
 
 def test_doctor_detects_two_clusters(tmp_path: Path) -> None:

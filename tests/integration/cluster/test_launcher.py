@@ -79,7 +79,9 @@ class Launcher:
             rows = self.latest_table().values()
             roles = [row[2] for row in rows]
             healths = [row[3] for row in rows]
-            return roles.count("leader") == 1 and healths.count("healthy") == count
+            return (
+                roles.count("leader") == 1 and sum(map(healths.count, ("ok", "warning"))) == count
+            )
 
         wait_for(all_serve, _TIMEOUT_S, f"{count} members:\n{self.text}")
 

@@ -63,7 +63,8 @@ def test_following_the_quota_errors_advice_helps_and_harms_no_other_child(
     error = refusal(member, rpc.PutRequest(key=b"/r/a/2"))
     advice = re.search(r'"(.+)" is limited to 1 keys.*`rusd (.+)`', error)
     assert advice is not None
-    assert f"`rusd {advice[2]} --endpoints={member.endpoint}`" in run(member, "doctor")
+    remedy = f"`rusd {advice[2]} --max-keys=N {advice[1]} --endpoints={member.endpoint}`"
+    assert remedy in run(member, "doctor")
     change = "before: at most 1000 B, at most 1 keys after: at most 1000 B, at most 9 keys"
     assert change in run(member, f"{advice[2]} {advice[1]} --max-keys 9")
     put(member, "/r/a/2")

@@ -79,7 +79,7 @@ def test_doctor_explains_a_quorum_loss_without_a_login(tmp_path):
         login = [f"--endpoints={first.endpoint}", "--user=root:root's secret"]
         report = invoke_cli(doctor, [*login, "--command-timeout=1s"]).stdout
         assert "RAFT NO LEADER" in report
-        assert "--data-dir DIR" in report
+        assert "`rusd doctor --data-dir=DIR`" in report
         done = invoke_cli(doctor, local)
         assert (done.exit_code, "quorum is lost" in done.stdout) == (1, True)
 

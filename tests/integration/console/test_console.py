@@ -417,7 +417,7 @@ def test_open_pages_follow_leader_failover(three_members: Cluster, open_page: Op
     expect(leader_page.get_by_role("link", name=f"Open {others[0].name}")).to_have_attribute(
         "href", f"{others[0].client_url}/console"
     )
-    expect(follower_page.get_by_text(f"{leader.name} is unreachable.")).to_be_visible()
+    expect(follower_page.get_by_text(f"{leader.name}: does not respond")).to_be_visible()
     expect(follower_page.locator(".role.leader")).to_have_text("leader")
     events = follower_page.locator(".events")
     expect(events).to_contain_text(

@@ -20,7 +20,7 @@ def test_console_shows_a_finding_with_its_remedy(tmp_path: Path, open_page: Open
             f"default: quarantined data is in {path}", timeout=1000 * PAGE_TIMEOUT_S
         )
         expect(problems).to_contain_text("It may hold writes that the cluster lacks.")
-        expect(page.locator(".health")).to_contain_text("default: quarantined data")
+        expect(page.locator(".health")).to_have_text("2 problems")  # there is no backup either
         page.close()
 
 

@@ -45,8 +45,8 @@ def test_pages_report_quorum_loss_and_recover(open_page: OpenPage) -> None:
             ("Keys", "Keys cannot be listed"),
         ):
             page.get_by_role("link", name=name, exact=True).click()
-            expect(banner).to_contain_text("No quorum")
-            expect(banner).to_contain_text("1 of 2 voting members is reachable, and quorum is 2.")
+            expect(banner).to_contain_text("Quorum is lost")
+            expect(banner).to_contain_text("1 of 2 voters are available and 2 are required.")
             expect(page.get_by_role("main")).to_contain_text(message)
         expect(page.get_by_text("There are no keys")).to_have_count(0)
 
@@ -83,7 +83,7 @@ def test_failed_member_blocks_an_addition_but_not_a_stale_snapshot(open_page: Op
 
         third.kill()
         page.get_by_role("link", name="Cluster", exact=True).click()
-        expect(page.get_by_text(f"{third.name} is unreachable.").first).to_be_visible()
+        expect(page.get_by_text(f"{third.name}: does not respond").first).to_be_visible()
         click(page, "Add member")
         page.get_by_label("Peer URL").fill(f"http://127.0.0.1:{free_ports(1)[0]}")
         submit(page, "Add as learner")

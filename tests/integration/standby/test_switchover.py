@@ -15,9 +15,9 @@ from rusd.cli.ctl.standby import standby as standby_command
 from rusd.client import Client, CompactedError
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2 as pb
+from rusd.runtime.fences import is_fence
 from rusd.runtime.replicated_rules import FENCE_PREFIX
 from rusd.statemachine.revision_bump import choose_revision
-from rusd.statemachine.standby import is_fence
 from tests.support.cli_runner import invoke_cli
 from tests.support.cluster.calls import CONVERGENCE_TIMEOUT_S, REQUEST_TIMEOUT_S
 from tests.support.cluster.guards import rusd

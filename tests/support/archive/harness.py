@@ -15,12 +15,12 @@ import pytest
 from click.testing import CliRunner, Result
 
 from rusd.cli.archive import archive as archive_command
+from rusd.diagnosis.archive_status import recovery_point_age
 from rusd.extensions.archive import archiver, leader, spool
 from rusd.extensions.archive.limits import ArchiveLimits
 from rusd.extensions.archive.objectstore.directory import DirectoryStore
 from rusd.extensions.archive.objectstore.interface import ByteWriter, ObjectInfo, StoreError
 from rusd.maintenance import cluster_settings
-from rusd.maintenance.archive_status import recovery_point_age
 from rusd.mvcc.store.limits import KEYSPACE_LIMITS
 from rusd.node.environment import REAL_ENVIRONMENT
 from rusd.pb.overview_pb2 import Archive as Report

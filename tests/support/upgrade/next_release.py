@@ -123,7 +123,7 @@ def _edit_sources(directory: Path, changes: tuple[tuple[str, str, str], ...], li
     edits = (
         *changes,
         ("rusd/__init__.py", f'"{rusd.__version__}"', f'"{NEXT_VERSION}"'),
-        ("rusd/maintenance/diagnostics.py", '= "upgrade"\n', '= "upgrade"\n    NEXT = "next"\n'),
+        ("rusd/diagnosis/findings.py", '= "upgrade"\n', '= "upgrade"\n    NEXT = "next"\n'),
         (
             "rusd/runtime/feature_levels.py",
             f"LEVEL: Final = {MAX_FEATURE_LEVEL}\n",

@@ -41,7 +41,10 @@ def saved(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         ({"discovery_srv": "x"}, {}, (("127.0.0.1:2379",), "", "")),
         ({}, {"ETCDCTL_ENDPOINTS": "e:1"}, (("e:1",), "", "")),
         ({}, {"ETCDCTL_USER": "e:e"}, (("127.0.0.1:2379",), "e:e", "")),
-        ({"context": "prod", "endpoints": ("x:1",)}, {}, "both set"),
+        ({"context": "prod", "endpoints": ("x:1",)}, {}, "must be among those"),
+        ({"context": "prod", "endpoints": ("https://x:1",)}, {}, "must be among those"),
+        ({"context": "prod", "endpoints": ("p:1",)}, {}, PROD),
+        ({"context": "prod", "discovery_srv": "x"}, {}, "both set"),
         ({}, {"RUSD_CONTEXT": "prod", "ETCDCTL_ENDPOINTS": "e:1"}, "both set"),
         ({"context": ""}, {}, "empty string"),
         ({"context": "prd"}, {}, "the contexts are: prod, test"),
@@ -193,11 +196,33 @@ def test_python_client_does_not_fall_back_to_the_certificate_of_its_context() ->
     assert resolve_options(None, {"context": "admin", "user": "", "token": "t"}).token == "t"
 
 
+@pytest.mark.usefixtures("with_certificate")
+def test_endpoints_of_a_context_must_be_verified_by_its_ca() -> None:
+    def settings(endpoint: str, **flags: object) -> GlobalFlags:
+        given = {"context": "admin", "endpoints": (endpoint,), **flags}
+        return GlobalFlags.from_command_line(given).with_context()
+
+    assert settings("https://x:1").cert == settings("x:1").cert != ""
+    for endpoint, flags in (
+        ("http://x:1", {}),
+        ("https://x:1", {"insecure_skip_tls_verify": True}),
+        ("https://x:1", {"cacert": "other.crt"}),
+    ):
+        with pytest.raises(CommandError, match="must be among those"):
+            settings(endpoint, **flags)
+
+
+def test_relative_configuration_directory_is_ignored(monkeypatch, tmp_path: Path) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("XDG_CONFIG_HOME", "relative")
+    assert contexts.config_directory() == tmp_path / ".config/rusd"
+
+
 def test_advice_about_certificates_names_the_context_once() -> None:
     settings = GlobalFlags.from_command_line({"context": "test"})
     advice = "`rusd cert issue shop` or `rusd cert revoke 1f`, then `rusd cert rotate-ca%s`"
     expected = (
-        "`rusd cert issue shop --context=test` or `rusd cert revoke --context=test 1f`, then "
+        "`rusd cert issue shop --context=test` or `rusd cert revoke 1f --context=test`, then "
         "`rusd cert rotate-ca --context=test`"
     )
     assert settings.complete_commands(advice % "") == expected

@@ -1,6 +1,8 @@
 """`rusd doctor`: a real member, and the URLs that get the user's login."""
 
+import re
 import subprocess
+import sys
 
 import pytest
 
@@ -19,6 +21,18 @@ def test_log_and_doctor_report_an_interpreted_member(start_member: StartMember) 
         lines = [line for line in text.splitlines() if "running interpreted" in line]
         assert len(lines) == (0 if rusd.is_compiled() else 1)
         assert all("apt install gcc python3-dev" in line for line in lines)
+
+
+@pytest.mark.parametrize("command", ["status", "doctor"])
+def test_command_imports_none_of_the_server(start_member: StartMember, command: str) -> None:
+    endpoint = start_member(rusd_command()).endpoint
+    words = sys.executable, "-X", "importtime", "-m", "rusd", command, "--endpoints", endpoint
+    done = subprocess.run(words, capture_output=True, text=True, check=False)
+    assert "leader" in done.stdout or "no backup" in done.stdout
+    packages = set(re.findall(r"\| +rusd\.(\w+)", done.stderr))
+    assert "client" in packages
+    server = "server api membership backup maintenance node peers statemachine storage mvcc"
+    assert packages.isdisjoint(server.split())
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ import pytest
 
 from rusd.cli.ctl import ctl
 from rusd.cli.ctl.global_flags import GlobalFlags
+from rusd.diagnosis.problems import Problem
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime.log import Logger
 from tests.support.cli_runner import invoke_cli
@@ -102,8 +103,13 @@ def test_advice_of_a_member_gets_the_users_connection_flags_but_no_password(tmp_
         given = {"endpoints": ("a:1", "b:2"), "cacert": name, "user": "me:secret", "hex": True}
         advice = GlobalFlags.from_command_line(given).complete_commands("run `rusd quota set k=v`")
         assert run_in_bash(advice.split("`")[1], tmp_path) == [
-            *("quota", "set", "--endpoints=a:1,b:2", f"--cacert={name}", "--user=me", "k=v")
+            *("quota", "set", "k=v", "--endpoints=a:1,b:2", f"--cacert={name}", "--user=me")
         ]
+        finding = Problem.PREFIX_NEARLY_FULL.found(limit="max-keys", prefix=name)
+        finding = finding.with_flags(GlobalFlags.from_command_line(given).connection_arguments())
+        (arguments,) = finding.commands
+        assert run_in_bash(finding.remedy.split("`")[1], tmp_path) == list(arguments)
+        assert {name, f"--cacert={name}"} <= set(arguments)
 
 
 def test_suggestion_has_no_password_if_one_is_given_twice():

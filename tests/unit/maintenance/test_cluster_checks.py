@@ -4,10 +4,13 @@ from collections.abc import Iterable
 
 import pytest
 
-from rusd.maintenance.archive_status import latest_archive_status
-from rusd.maintenance.cluster_checks import CheckOutcome, Diagnosis, diagnose
-from rusd.maintenance.diagnostics import CLUSTER_CHECKS, DoctorCheck, Finding, Severity
-from rusd.maintenance.standby_status import add_other_members
+from rusd.cli.ctl.views import with_diagnosis
+from rusd.diagnosis.archive_status import latest_archive_status
+from rusd.diagnosis.cluster_checks import add_diagnosis
+from rusd.diagnosis.findings import CLUSTER_CHECKS, DoctorCheck, Finding, Severity
+from rusd.diagnosis.problems import Problem
+from rusd.diagnosis.report import CheckOutcome, Diagnosis, diagnose
+from rusd.diagnosis.standby_status import add_other_members
 from rusd.pb import overview_pb2 as pb
 from rusd.pb import standby_pb2
 from rusd.pb.rpc_pb2 import CORRUPT, NOSPACE, AlarmMember, HashKVResponse, Member
@@ -33,8 +36,12 @@ def cluster_view(size: int = 3, *, down: tuple[int, ...] = (), own: int = 1) -> 
     return response
 
 
-def diagnose_views(*views: pb.MembersResponse | str) -> Diagnosis:
-    return diagnose({f"e{number}": each for number, each in enumerate(views, 1)}, {})
+def diagnose_views(*views: pb.MembersResponse | str, hashes=None, has_read=False) -> Diagnosis:
+    """Diagnoses each view as its member does, and combines them as `rusd doctor` does."""
+    for view in views:
+        if not isinstance(view, str):
+            add_diagnosis(view, has_read=has_read)
+    return diagnose({f"e{number}": each for number, each in enumerate(views, 1)}, hashes or {})
 
 
 def checks_and_members(diagnosis: Diagnosis) -> list[tuple[str, str]]:
@@ -176,7 +183,7 @@ def test_corrupt_alarm_advises_an_empty_directory_only_without_doubt(doubt: str)
 def test_hash_check_compares_only_equal_revision_ranges() -> None:
     def with_third(third: HashKVResponse | str) -> Diagnosis:
         same = HashKVResponse(hash=1)
-        return diagnose({"e": cluster_view()}, {1: same, 2: same, 3: third})
+        return diagnose_views(cluster_view(), hashes={1: same, 2: same, 3: third})
 
     assert with_third(HashKVResponse(hash=1)).outcome(DoctorCheck.HASHES) is CheckOutcome.OK
     assert checks_and_members(with_third(HashKVResponse(hash=2))) == [("hashes", "m3")]
@@ -266,8 +273,7 @@ def test_diverged_voter_reduces_the_quorum_but_an_absent_read_replica_does_not()
     assert messages(view) == [
         "critical/m2: diverged",
         "warning/m2: does not serve clients",
-        "warning/ab: does not respond (timeout); "
-        "it is a read replica, so the quorum is not affected",
+        "warning/ab: has not started yet; it is a read replica, so the quorum is not affected",
         AT_RISK,
     ]
 
@@ -367,28 +373,27 @@ def test_absent_voters_and_read_replicas_make_no_quorum() -> None:
     assert messages(view)[0].endswith("1 of 3 voters are available and 2 are required")
     view.members[2].member.isReadReplica = True
     hashes = {member: HashKVResponse(hash=member % 2) for member in (1, 2, 3)}
-    assert checks_and_members(diagnose({"e": view}, hashes))[0] == ("hashes", "")
+    assert checks_and_members(diagnose_views(view, hashes=hashes))[0] == ("hashes", "")
 
 
-def test_members_that_report_a_conflict_count_as_stopped_only_with_their_alarm() -> None:
+def test_members_that_report_a_conflict_count_as_stopped_only_if_their_problem_stops_them() -> None:
     view = cluster_view(down=(3,))
     for each in view.members[:2]:
         each.report.findings.add(check="history", severity="critical", member=each.member.name)
     assert messages(view)[2:] == [M3_DOWN, AT_RISK]
     assert "there is no leader" in messages(without_leader(view, [1, 2]))[2]
-    view.members[1].status.errors.append("memberID:2 alarm:CORRUPT ")
+    view.members[1].report.findings[0].id = Problem.LOG_DIVERGED.id
     assert "quorum is lost" in messages(view)[2]
 
 
 def test_successful_read_refutes_a_lost_quorum() -> None:
-    diagnosis = diagnose({"e": cluster_view(down=(2, 3))}, {}, has_read=True)
+    diagnosis = diagnose_views(cluster_view(down=(2, 3)), has_read=True)
     assert diagnosis.outcome(DoctorCheck.QUORUM) is CheckOutcome.UNKNOWN
 
 
 def test_alarm_of_a_full_disk_concerns_only_its_member() -> None:
     view = cluster_view()
     view.alarms.add(memberID=1, alarm=NOSPACE)
-    view.members[0].status.errors.append("memberID:1 alarm:NOSPACE ")
     assert messages(view) == ["critical/m1: writes are rejected (alarm NOSPACE)"]
     view.members[0].report.findings.add(check="disk-space", severity="critical", member="m1")
     assert "writes through this member are rejected" in messages(view)[0]
@@ -398,3 +403,38 @@ def test_endpoint_with_the_only_wrong_clock_is_the_one_reported() -> None:
     view = cluster_view()
     view.members[0].report.time += 600_000
     assert messages(view) == ["warning/m1: its clock differs from that of m2 by 600 s"]
+
+
+def test_failed_endpoint_withdraws_the_members_advice_to_replace_data() -> None:
+    view = cluster_view()
+    view.alarms.add(memberID=2, alarm=CORRUPT)
+    assert diagnose_views(view).findings[0].commands == (("ctl", "alarm", "disarm"),)
+    _, alarm = diagnose_views(view, "timeout").findings
+    assert alarm.remedy.startswith("Do not delete")
+    assert not alarm.commands
+
+
+def test_view_of_version_0_4_0_gets_a_diagnosis() -> None:
+    view = with_diagnosis(without_leader(cluster_view(down=(2, 3)), [1]))
+    assert view.findings[0].id == Problem.QUORUM_LOST.id
+    assert [each.health for each in view.members] == ["unhealthy", "unreachable", "unreachable"]
+    assert with_diagnosis(cluster_view()).checks["quota"] == "the endpoint runs an older version"
+
+
+def test_remedy_fits_how_the_cluster_was_made() -> None:
+    view = cluster_view(down=(2, 3))
+    assert not diagnose_views(view).findings[0].commands
+    view.members[0].report.extensions.append("pki")
+    assert diagnose_views(view).findings[0].commands == (("recover",),)
+    view.members[0].report.machine_dir = "/a b"
+    finding = diagnose_views(view).findings[0].with_flags(["--context=c"])
+    assert finding.commands == (("recover", "--dir=/a b"),)
+
+
+def test_member_that_lags_is_reported() -> None:
+    view = cluster_view()
+    for each, applied in zip(view.members, (5001, 1, 0), strict=True):
+        each.status.raftIndex = 5001
+        each.status.raftAppliedIndex = applied
+    assert messages(view) == ["warning/m3: lags by 5001 Raft entries"]
+    assert [each.health for each in view.members] == ["ok", "ok", "warning"]

@@ -8,9 +8,10 @@ import pytest
 from google.protobuf.message import Message
 
 from rusd.config import Config
-from rusd.maintenance.cluster_checks import diagnose
+from rusd.diagnosis.findings import DoctorCheck
+from rusd.diagnosis.report import diagnose
 from rusd.maintenance.cluster_settings import ClusterSettings
-from rusd.maintenance.diagnostics import DoctorCheck, run_checks
+from rusd.maintenance.diagnostics import run_checks
 from rusd.maintenance.setting_table import RETENTION
 from rusd.node.errors import FeatureNotEnabledError
 from rusd.pb import archive_pb2, rpc_pb2

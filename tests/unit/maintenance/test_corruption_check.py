@@ -8,12 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from rusd.maintenance.corruption_check import (
-    UNKNOWN_MEMBER_ID,
-    CorruptionChecker,
-    HashMismatchWithPeersError,
-    find_corrupt_members,
-)
+from rusd.diagnosis.hashes import UNKNOWN_MEMBER_ID, find_corrupt_members
+from rusd.maintenance.corruption_check import CorruptionChecker, HashMismatchWithPeersError
 from rusd.mvcc.store.backend import scan
 from rusd.mvcc.store.hashing import HashResult, hash_keys
 from rusd.mvcc.store.keyspace import Keyspace

@@ -9,7 +9,8 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from rusd.api import errors
-from rusd.maintenance.diagnostics import CheckRunner, DoctorCheck, Severity, run_checks
+from rusd.diagnosis.findings import DoctorCheck, Severity
+from rusd.maintenance.diagnostics import CheckRunner, run_checks
 from rusd.node.environment import REAL_ENVIRONMENT
 from rusd.pb.rpc_pb2 import PutRequest, RangeRequest
 from rusd.storage.wal import WalLimits

@@ -2,7 +2,7 @@
 
 import pytest
 
-from rusd.maintenance.diagnostics import DoctorCheck
+from rusd.diagnosis.findings import DoctorCheck
 from rusd.pb.rpc_pb2 import PutRequest
 from tests.unit.maintenance.testbed import RARE_TICKS, simulated_cluster
 

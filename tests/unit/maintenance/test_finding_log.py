@@ -2,13 +2,10 @@
 
 import json
 
-from rusd.maintenance.diagnostics import (
-    CheckRunner,
-    DoctorCheck,
-    Finding,
-    IncompleteCheckError,
-    Severity,
-)
+from rusd.diagnosis.cluster_checks import add_diagnosis
+from rusd.diagnosis.findings import DoctorCheck
+from rusd.diagnosis.problems import Problem
+from rusd.maintenance.diagnostics import CheckRunner, IncompleteCheckError
 from rusd.maintenance.finding_log import FindingLog
 from rusd.pb.quota_pb2 import PrefixQuota
 from rusd.pb.rpc_pb2 import PutRequest
@@ -31,12 +28,16 @@ class Observer:
     def _check(self):
         if None in self._messages:
             raise IncompleteCheckError(DoctorCheck.LINKS, "no connection")
-        return [Finding(DoctorCheck.LINKS, Severity.WARNING, x, "Wait") for x in self._messages]
+        return [Problem.LINK_SLOW.found(x, subject=x.split()[0]) for x in self._messages]
+
+    def counts(self):
+        return self._findings.metrics()[0].read()
 
     async def _read_quotas(self):
         return []
 
     async def _fetch(self):
+        add_diagnosis(self.view)
         return self.view
 
     async def poll(self, *messages):
@@ -55,6 +56,14 @@ async def test_problem_is_logged_once_although_its_figures_change():
     assert await poll("m2 takes 300 ms", "m3 takes 300 ms") == ["warn m3 takes 300 ms"]
     assert not await poll("m3 takes 1 ms")
     assert await poll("m3 takes 1 ms") == ["info no longer the case: m2 takes 300 ms"]
+
+
+async def test_metric_counts_the_logged_findings():
+    observer = Observer()
+    for messages, counts in (["m2", "m3"], {("link-slow", "warning"): 2}), ([], {}):
+        for _ in range(2):
+            await observer.poll(*messages)
+        assert observer.counts() == counts
 
 
 async def test_problem_neither_begins_nor_ends_on_one_poll_or_without_evidence():
@@ -85,7 +94,7 @@ async def test_nearly_full_prefix_is_logged(tmp_path):
         await member.request(PutRequest(key=b"a/1"))
         log = Logger()
         status = member.services.cluster_status
-        read_quotas = member.services.prefix_quotas.read_statuses
+        read_quotas = member.services.prefix_quotas.read_findings
         findings = FindingLog(status.checks, status.fetch_members, read_quotas, lambda: True, log)
         for _ in range(2):
             await findings.poll()

@@ -11,8 +11,10 @@ import pytest
 from rusd.auth.store import AuthStore
 from rusd.config import load
 from rusd.config.url import parse_urls
+from rusd.diagnosis.findings import DoctorCheck, Finding, Severity
+from rusd.diagnosis.problems import Problem
 from rusd.maintenance import member_checks
-from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity, run_checks
+from rusd.maintenance.diagnostics import run_checks
 from rusd.mvcc.store.errors import CorruptBackendError
 from rusd.pb.rpc_pb2 import CompactionRequest, Member, PutRequest
 from rusd.server.root_password import enable_auth
@@ -49,7 +51,8 @@ async def test_space_quota_check_reports_usage_and_then_the_excess(tmp_path: Pat
             await member.proposer.wait_idle()
             (finding,) = findings(member, DoctorCheck.QUOTA)
             assert finding.remedy == (
-                "Delete keys and compact, or raise quota-backend-bytes with `rusd config set`"
+                "Delete keys and compact, or raise the quota with "
+                "`rusd config set quota-backend-bytes BYTES`"
             )
             return finding.message
 
@@ -238,7 +241,9 @@ async def test_checksum_check_is_incomplete_while_scrubs_fail(tmp_path: Path) ->
 
 
 def test_certificate_finding_is_critical_only_after_the_expiry() -> None:
-    found = member_checks.check_certificates(lambda: [("soon", False), ("past", True)])
+    found = member_checks.check_certificates(
+        Problem.CERTIFICATE_EXPIRES, lambda: [("a", "soon", False), ("b", "past", True)]
+    )
     assert {each.message: each.severity for each in found} == {
         "soon": "warning",
         "past": "critical",
@@ -258,7 +263,7 @@ async def test_peer_url_check_tells_a_machine_from_init_to_move(tmp_path: Path) 
         urls = parse_urls("https://192.0.2.3:1")
         moved = member.config._replace(initial_advertise_peer_urls=urls, pki_dir="/pki")
         (finding,) = member_checks.check_peer_urls(moved, member.peers, membership)
-        assert finding.remedy == "Run `rusd move --address 192.0.2.3` on that machine"
+        assert finding.remedy == "Run `rusd move --address=192.0.2.3 --dir=/` on that machine"
 
 
 async def test_restart_check_reports_a_misspelt_key_in_the_config_file(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
-from rusd.maintenance.diagnostics import DoctorCheck
+from rusd.diagnosis.findings import DoctorCheck
 from rusd.mvcc.store.errors import CorruptBackendError
 from rusd.node.snapshot.staging import UNCONFIRMED_FILE
 from rusd.pb import peer_pb2 as pb

@@ -4,7 +4,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from rusd.maintenance.diagnostics import DoctorCheck, run_checks
+from rusd.diagnosis.findings import DoctorCheck
+from rusd.maintenance.diagnostics import run_checks
 from rusd.membership.upgrade_status import rejoin_steps
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.overview_pb2 import MembersResponse

@@ -305,7 +305,7 @@ def test_misplaced_disk_is_reported_and_follows_a_resolution(bed: ScriptedTestbe
     process.flags.append(f"--initial-advertise-peer-urls={peer_url('m9')}")
     bed.start("m1")
     bed.sleep(6)
-    assert "attach each disk to its own" in process.opened.jobs.history_monitor.blocking_problem
+    assert "Attach each disk to its own" in process.opened.jobs.history_monitor.blocking_problem
     entry = pb.Superseded(member_id=own.member_id, peer_urls=[URL], position=own.position)
     bed.script_peer("m2", superseded=[entry])
     bed.wait_for(lambda: "an operator has chosen" in str(process.startup_wait), "it yields", 2)

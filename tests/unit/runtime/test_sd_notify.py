@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
+from rusd.diagnosis.findings import DoctorCheck, Finding, Severity
 from rusd.runtime.sd_notify import READY, STOPPING, WAITING_FOR_OPERATOR, notify_wait, sd_notify
 from tests.support.inprocess_member import running
 from tests.support.members import Member, free_ports, rusd_command

@@ -10,9 +10,9 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from rusd.api import errors
-from rusd.maintenance.cluster_checks import diagnose
+from rusd.diagnosis.findings import DoctorCheck, Finding
+from rusd.diagnosis.report import diagnose
 from rusd.maintenance.conditions import AlarmEffect
-from rusd.maintenance.diagnostics import DoctorCheck, Finding
 from rusd.maintenance.finding_log import FindingLog
 from rusd.membership.conflicts import ConflictVerdict
 from rusd.mvcc.store.errors import CorruptBackendError

@@ -2,7 +2,8 @@
 
 from pathlib import Path
 
-from rusd.maintenance.diagnostics import DoctorCheck, run_checks
+from rusd.diagnosis.findings import DoctorCheck
+from rusd.maintenance.diagnostics import run_checks
 from rusd.pki.authority import CertificateAuthority
 from tests.support.inprocess_member import running
 from tests.support.tls.certificates import CertificateDirectory

@@ -14,10 +14,11 @@ from rusd.pb.auth_pb2 import Role, User
 from rusd.pb.kv_pb2 import Event
 from rusd.pb.quota_pb2 import PrefixQuota
 from rusd.pb.standby_pb2 import FOLLOWING, INSTALLING, PRIMARY, PROMOTING, SEEDING, STOPPED
+from rusd.runtime.fences import is_fence_alarm
 from rusd.runtime.replicated_rules import FENCE_PREFIX, FENCE_RANDOM_BITS
 from rusd.statemachine.alarms import FenceRejectedError
 from rusd.statemachine.archive import SETTINGS_ROW, ArchiveUpdate
-from rusd.statemachine.standby import CHUNK_ROW_PREFIX, STATE_ROW, is_fence_alarm
+from rusd.statemachine.standby import CHUNK_ROW_PREFIX, STATE_ROW
 from tests.support.prefix_quota_requests import put
 from tests.support.state_machine import StateMachine
 

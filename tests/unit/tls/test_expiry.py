@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from rusd.config import load
+from rusd.diagnosis.problems import Problem
 from rusd.maintenance.diagnostics import run_checks
 from rusd.maintenance.member_checks import CertificateChecks, check_certificates
 from rusd.pki import state as pki
@@ -26,7 +27,7 @@ async def test_expiry_monitor_warns_about_expiring_certificates(
     expiry = CertExpiryMonitor((soon, late, soon, ""), reload_errors.copy, logs.log)
     (warning,) = logs.entries("warn")
     assert f"the certificate {soon} expires in " in warning["msg"]
-    (finding,) = check_certificates(expiry.expiring)
+    (finding,) = check_certificates(Problem.CERTIFICATE_EXPIRES, expiry.expiring)
     assert (finding.check, finding.severity) == ("certificates", "warning")
     assert expiry.expiry_times()[soon,] == until.timestamp()
     renewed = certs.issue("soon", "renewed", days=90).certificate.not_valid_after_utc
@@ -48,7 +49,7 @@ async def test_expiry_monitor_warns_daily_in_the_last_30_days(
         certs.issue(name, name, days=days)
     files = [certs.path(f"{name}.crt") for name in "abcd"]
     expiry = CertExpiryMonitor(files, lambda: ["the key is unreadable"], logs.log)
-    assert list(expiry.expiring()) == [
+    assert [each[1:] for each in expiry.expiring()] == [
         (f"the certificate {files[0]} has expired", True),
         (f"the certificate {files[1]} expires in 0 days", False),
         (f"the certificate {files[2]} expires in 29 days", False),
@@ -90,5 +91,7 @@ async def test_expired_self_renewed_certificate_is_reported_as_expired(
     own, other = files = certs.path("own.crt"), certs.path("server.crt")
     expiry = CertExpiryMonitor(files, list, logs.log, [own])
     message = f"the certificate {own} was not renewed, and has expired"
-    assert list(expiry.overdue(3600)) == [(message, True)]
-    assert list(expiry.expiring()) == [(f"the certificate {other} expires in 29 days", False)]
+    assert [each[1:] for each in expiry.overdue(3600)] == [(message, True)]
+    assert [each[1:] for each in expiry.expiring()] == [
+        (f"the certificate {other} expires in 29 days", False)
+    ]

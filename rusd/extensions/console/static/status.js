@@ -62,7 +62,6 @@ const parseMember = ({ member, status, rusd_version: version, report = {} }, pre
 	version,
 	hasCa: Boolean(report.extensions?.includes('pki')),
 	instanceId: report.instance_id,
-	findings: report.findings ?? [],
 	archive: report.archive,
 	standby: report.standby,
 	remediations: report.remediations ?? [],
@@ -75,7 +74,6 @@ const parseMember = ({ member, status, rusd_version: version, report = {} }, pre
 const parseStatus = (status) => ({
 	version: status.version,
 	leader: status.leader,
-	errors: status.errors ?? [],
 	size: Number(status.dbSize ?? 0),
 	used: Number(status.dbSizeInUse ?? 0),
 	quota: Number(status.dbSizeQuota ?? 0),

@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 
+from rusd.diagnosis.archive_status import recovery_point_age
 from rusd.extensions.archive import archiver, leader, writer
 from rusd.extensions.archive.codec import PLAINTEXT, decompress
 from rusd.extensions.archive.digest import compute_digest
@@ -23,7 +24,6 @@ from rusd.extensions.archive.envelope import sign_and_serialize
 from rusd.extensions.archive.layout import segment_object_name
 from rusd.extensions.archive.limits import ARCHIVE_LIMITS
 from rusd.extensions.archive.payload import decode_changes
-from rusd.maintenance.archive_status import recovery_point_age
 from rusd.mvcc.store.limits import KeyspaceLimits
 from rusd.pb.rpc_pb2 import CompactionRequest, LeaseGrantRequest, PutRequest
 from tests.support.archive.harness import (

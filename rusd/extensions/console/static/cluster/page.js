@@ -71,12 +71,12 @@ export class ClusterPage {
 		];
 	}
 
-	renderProblem({ level, text, advice, remedy, member }) {
+	renderProblem({ id, level, text, advice, remedy, member }) {
 		const needsSpace = remedy === 'low-space' || remedy === 'no-space';
 		const others = cluster().members.filter((each) => each !== cluster().local);
 		return h(
 			'li',
-			{ key: `${remedy} ${member?.id}`, class: level },
+			{ key: `${id} ${member?.id}`, class: level },
 			paragraph(h('strong', {}, text), ' ', advice, needsSpace && isNearQuota(member ?? {}) && this.largestPrefix.value?.text),
 			remedy === 'other-consoles' && others.map((each) => consoleLink(each, `Open ${each.name}`)),
 			remedy === 'start' && button('Show the command', () => showStartCommand(member)),

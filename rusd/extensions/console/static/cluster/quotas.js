@@ -8,26 +8,17 @@ import { isAdmin } from '../permissions.js';
 import { Resource, show } from '../resource.js';
 import { button, muted, renderGauge, renderTable } from '../widgets.js';
 
-export const WARNING_FULLNESS = 0.8;
+const WARNING_FULLNESS = 0.8;
 const MIN_CHILDREN = 5;
-const RECENT_REJECTION_MS = 60000;
 
 export let quotas = null;
 
 // Only root may list the quotas.
 export function pollQuotas(signal) {
-	quotas = new Resource(signal, 2000, async (previous) => {
+	quotas = new Resource(signal, 2000, async () => {
 		const response = isAdmin() && (await call('quota/list', { serializable: true }).catch(ifRefused({})));
-		return (response.quotas ?? []).map((each) => withRejections(each, previous));
+		return { list: response.quotas ?? [], findings: response.findings ?? [] };
 	});
-}
-
-// A write that does not fit is rejected however empty the prefix is, so only the growing count shows that.
-function withRejections(status, previous) {
-	const rejections = status.quota.warn_only ? 0 : Number(status.exceeded_writes ?? 0);
-	const before = previous?.find(({ quota }) => JSON.stringify(quota) === JSON.stringify(status.quota));
-	const rejectedAt = rejections > before?.rejections ? Date.now() : before?.rejectedAt;
-	return { ...status, rejections, rejectedAt, isRejecting: Date.now() - rejectedAt < RECENT_REJECTION_MS };
 }
 
 export const prefixText = ({ prefix = '' }) => formatKey(atob(prefix)) || '""';
@@ -71,12 +62,12 @@ function renderRows({ quota, usage, omitted = 0, is_counting: isCounting }, expa
 }
 
 export function renderQuotas(expanded) {
-	if (!quotas.value?.length)
+	if (!quotas.value?.list.length)
 		return quotas.error && h('p', { class: 'error' }, `The prefix quotas cannot be listed: ${quotas.error.message}.`);
 	return h(
 		'section',
 		{},
-		show(quotas, (list) =>
+		show(quotas, ({ list }) =>
 			renderTable(
 				'quotas',
 				['Prefix quota', 'Size of keys and values', 'Keys'],

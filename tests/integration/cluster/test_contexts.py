@@ -1,0 +1,40 @@
+"""Contexts follow their cluster, and their CA decides which servers belong to it."""
+
+import json
+
+from tests.support.cluster.setup import Machine, machines
+
+
+def test_context_follows_its_cluster_and_no_other(tmp_path):
+    with machines(tmp_path, 4) as (m1, m2, m3, other):
+        m1.init("--name=m1")
+        other.init()
+        laptop = Machine(tmp_path / "laptop")
+        m1.rusd("context", "export", tmp_path / "exported")
+        laptop.rusd("context", "import", tmp_path / "exported", "--name=prod")
+        laptop.rusd("context", "use", "prod")
+
+        def endpoints():
+            (context,) = json.loads(laptop.rusd("context", "list", "-w=json"))
+            return set(context["endpoints"])
+
+        for each in m2, m3:
+            each.join(m1.invite(), f"--name={each.home.name}")
+        m1.wait_for_voters(m1, m2, m3)
+        assert endpoints() == {m1.url}
+        assert "m3" in laptop.rusd("status", f"--endpoints={m3.url}")
+        assert endpoints() == {m1.url, m2.url, m3.url}
+        assert m2.rusd("ctl", "defrag").count("Finished") == 1
+        assert laptop.rusd("healthcheck", f"--endpoint={m2.url}") == f"{m2.url} is healthy\n"
+
+        for flags in (), ("--context=prod",):
+            error = laptop.rusd("healthcheck", f"--endpoint={other.url}", *flags, code=1)
+            assert "certificate was rejected" in error
+
+        # This command has no timeout, so it must not wait for a server that it will never trust.
+        error = laptop.rusd("ctl", "user", "list", f"--endpoints={other.url}", code=1)
+        assert "certificate was rejected" in error
+
+        m1.local("leave")
+        laptop.rusd("ctl", "put", "key", "value")
+        assert endpoints() == {m2.url, m3.url}
