@@ -40,6 +40,7 @@ _MOVE: Final = "`rusd move --address={address} --dir={machine}`"
 _RECOVER: Final = "`rusd recover --dir={machine}`"
 _REVOKE: Final = "If it is unused, run `rusd cert revoke {serial}`"
 _ROTATE: Final = "Run `rusd cert rotate-ca`"
+_NEW_RECOVERY_KEY: Final = "Run `rusd cert recovery-key FILE`"
 _START_PEERS: Final = (
     "Start the members that are down; the logs of the other members say what they need"
 )
@@ -238,8 +239,9 @@ class Problem(Enum):
         "Run `rusd config set client-ca {path}` on its machine, or remove the CA from that file")
     ISSUED_CERTIFICATE_EXPIRES = _Warning(Check.CERTIFICATES,
         f"Run `rusd {{renewal}}`{{then}}. {_REVOKE}")
-    NO_RECOVERY_KEY = _Warning(Check.BACKUP, "Run `rusd cert recovery-key FILE`")
+    NO_RECOVERY_KEY = _Warning(Check.BACKUP, _NEW_RECOVERY_KEY)
     RECOVERY_KEY_ON_MACHINE = _Warning(Check.BACKUP, "Move that file away. {where}")
+    RECOVERY_KEY_LEFT_BEHIND = _Warning(Check.CERTIFICATES, _NEW_RECOVERY_KEY)
     PREDECESSOR_RUNS = _Critical(Check.HISTORY, "Stop the machines of one of the two clusters")
 
     # Backups, and the extensions `archive` and `audit`.

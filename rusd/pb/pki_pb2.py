@@ -14,7 +14,7 @@ from google.protobuf.internal import builder as _builder
 from rusd.pb import rpc_pb2 as rpc__pb2
 
 
-DESCRIPTOR = POOL.AddSerializedFile(b'\n\tpki.proto\x12\x07rusdpki\x1a\trpc.proto\"\xf7\x01\n\x05State\x12(\n\x0bgenerations\x18\x01 \x03(\x0b\x32\x13.rusdpki.Generation\x12 \n\x07records\x18\x02 \x03(\x0b\x32\x0f.rusdpki.Record\x12\x19\n\x11member_lifetime_s\x18\x03 \x01(\x04\x12\x18\n\x10requires_records\x18\x04 \x01(\x08\x12*\n\x0crecovery_key\x18\x05 \x01(\x0b\x32\x14.rusdpki.RecoveryKey\x12(\n\x0bsuccessions\x18\x06 \x03(\x0b\x32\x13.rusdpki.Succession\x12\x17\n\x0f\x66oreign_issuers\x18\x07 \x03(\t\"C\n\x0bRecoveryKey\x12\x0f\n\x07version\x18\x01 \x01(\x04\x12\x11\n\trecipient\x18\x02 \x01(\t\x12\x10\n\x08verifier\x18\x03 \x01(\x0c\"?\n\nSuccession\x12\x0e\n\x06notice\x18\x01 \x01(\x0c\x12\x11\n\tpeer_urls\x18\x02 \x03(\t\x12\x0e\n\x06issuer\x18\x03 \x01(\t\"\xbd\x01\n\nGeneration\x12\x0e\n\x06number\x18\x01 \x01(\r\x12\"\n\x06\x63lient\x18\x02 \x01(\x0b\x32\x12.rusdpki.Authority\x12 \n\x04peer\x18\x03 \x01(\x0b\x32\x12.rusdpki.Authority\x12(\n\x05phase\x18\x04 \x01(\x0e\x32\x19.rusdpki.Generation.Phase\"/\n\x05Phase\x12\x0b\n\x07\x43REATED\x10\x00\x12\n\n\x06SHARED\x10\x01\x12\r\n\tLAST_KEYS\x10\x02\"H\n\tAuthority\x12\x13\n\x0b\x63\x65rtificate\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\t\x12\x19\n\x11\x63ross_certificate\x18\x03 \x01(\t\"\xdb\x02\n\x06Record\x12\x0e\n\x06serial\x18\x01 \x01(\t\x12\"\n\x04kind\x18\x02 \x01(\x0e\x32\x14.rusdpki.Record.Kind\x12\x0c\n\x04user\x18\x03 \x01(\t\x12\x0e\n\x06issuer\x18\x04 \x01(\t\x12\x12\n\nexpires_at\x18\x05 \x01(\x03\x12\x12\n\nis_revoked\x18\x06 \x01(\x08\x12\x0e\n\x06holder\x18\x07 \x01(\t\x12\x13\n\x0bredeemed_by\x18\x08 \x01(\t\x12\x0b\n\x03key\x18\t \x01(\x0c\x12\x0c\n\x04\x66ile\x18\n \x01(\t\x12\x1d\n\x05place\x18\x0b \x01(\x0b\x32\x0e.rusdpki.Place\x12\x15\n\rauth_revision\x18\x0c \x01(\x04\x12\x19\n\x11removed_member_id\x18\r \x01(\x06\"F\n\x04Kind\x12\x08\n\x04USER\x10\x00\x12\x0b\n\x07MACHINE\x10\x01\x12\x0e\n\nINVITATION\x10\x02\x12\n\n\x06MEMBER\x10\x03\x12\x0b\n\x07\x46OREIGN\x10\x04\"=\n\x05Place\x12\x0f\n\x07version\x18\x01 \x01(\x04\x12\x11\n\tmember_id\x18\x02 \x01(\x06\x12\x10\n\x08peer_url\x18\x03 \x01(\t\"\x87\x01\n\x0cIssueRequest\x12\"\n\x04kind\x18\x01 \x01(\x0e\x32\x14.rusdpki.Record.Kind\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x12\n\npublic_key\x18\x03 \x01(\t\x12\x12\n\nlifetime_s\x18\x04 \x01(\x04\x12\r\n\x05hosts\x18\x05 \x03(\t\x12\x0e\n\x06holder\x18\x06 \x01(\t\"\xd0\x01\n\rIssueResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x1f\n\x06record\x18\x02 \x01(\x0b\x32\x0f.rusdpki.Record\x12\x13\n\x0b\x63\x65rtificate\x18\x03 \x01(\t\x12\n\n\x02\x63\x61\x18\x04 \x01(\t\x12\x18\n\x10peer_certificate\x18\x05 \x01(\t\x12\x0f\n\x07peer_ca\x18\x06 \x01(\t\x12\x11\n\tendpoints\x18\x07 \x03(\t\x12\x11\n\tca_digest\x18\x08 \x01(\x0c\"\xf0\x01\n\x0bJoinRequest\x12\x0f\n\x07\x61ttempt\x18\x01 \x01(\x0c\x12\x10\n\x08peer_url\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x11\n\thost_name\x18\x04 \x01(\t\x12\x10\n\x08replaces\x18\x05 \x01(\t\x12\x17\n\x0fis_read_replica\x18\x06 \x01(\x08\x12\x17\n\nmay_remove\x18\x07 \x01(\x06H\x00\x88\x01\x01\x12\x14\n\x0cis_returning\x18\x08 \x01(\x08\x12\x12\n\ncluster_id\x18\t \x01(\x06\x12 \n\x07records\x18\n \x03(\x0b\x32\x0f.rusdpki.RecordB\r\n\x0b_may_remove\"\xe6\x02\n\x0cJoinResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x1d\n\x05state\x18\x02 \x01(\x0b\x32\x0e.rusdpki.State\x12\x0c\n\x04name\x18\x03 \x01(\t\x12%\n\x07members\x18\x04 \x03(\x0b\x32\x14.etcdserverpb.Member\x12\"\n\x04lost\x18\x05 \x01(\x0b\x32\x14.etcdserverpb.Member\x12\x13\n\x0bis_admitted\x18\x06 \x01(\x08\x12\x13\n\x0bunreachable\x18\x07 \x03(\t\x12\x11\n\tmember_id\x18\x08 \x01(\x06\x12>\n\rstandby_flags\x18\t \x03(\x0b\x32\'.rusdpki.JoinResponse.StandbyFlagsEntry\x1a\x33\n\x11StandbyFlagsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\"\x1d\n\x0bListRequest\x12\x0e\n\x06unless\x18\x01 \x01(\x0c\"\xc6\x01\n\x0cListResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12 \n\x07records\x18\x02 \x03(\x0b\x32\x0f.rusdpki.Record\x12\x0f\n\x07issuers\x18\x03 \x03(\t\x12\x12\n\ngeneration\x18\x04 \x01(\r\x12\x10\n\x08unlisted\x18\x05 \x03(\t\x12\x1f\n\x17has_previous_version_ca\x18\x06 \x01(\x08\x12\x0e\n\x06\x64igest\x18\x07 \x01(\x0c\" \n\rRevokeRequest\x12\x0f\n\x07serials\x18\x01 \x03(\t\"S\n\x0eRevokeResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x13\n\x0bunconfirmed\x18\x02 \x03(\t\"#\n\rRotateRequest\x12\x12\n\ngeneration\x18\x01 \x01(\r\"Q\n\x0eRotateResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x11\n\tobstacles\x18\x02 \x03(\t\"F\n\x16SetRecoveryKeyResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\"d\n\x0bSyncRequest\x12\x0e\n\x06\x64igest\x18\x01 \x01(\x0c\x12\x1d\n\x05state\x18\x02 \x01(\x0b\x32\x0e.rusdpki.State\x12\x15\n\rknows_buckets\x18\x03 \x01(\x08\x12\x0f\n\x07\x62uckets\x18\x04 \x03(\r\"\x8e\x01\n\x0cSyncResponse\x12\x1d\n\x05state\x18\x01 \x01(\x0b\x32\x0e.rusdpki.State\x12\x18\n\x10outdated_clients\x18\x02 \x03(\t\x12\x0f\n\x07\x64igests\x18\x03 \x03(\x06\x12\x12\n\nis_partial\x18\x04 \x01(\x08\x12\x0c\n\x04time\x18\x05 \x01(\x01\x12\x12\n\nis_unsaved\x18\x06 \x01(\x08\x32\xe6\x02\n\x03Pki\x12\x36\n\x05Issue\x12\x15.rusdpki.IssueRequest\x1a\x16.rusdpki.IssueResponse\x12\x33\n\x04Join\x12\x14.rusdpki.JoinRequest\x1a\x15.rusdpki.JoinResponse\x12\x33\n\x04List\x12\x14.rusdpki.ListRequest\x1a\x15.rusdpki.ListResponse\x12\x39\n\x06Revoke\x12\x16.rusdpki.RevokeRequest\x1a\x17.rusdpki.RevokeResponse\x12\x39\n\x06Rotate\x12\x16.rusdpki.RotateRequest\x1a\x17.rusdpki.RotateResponse\x12G\n\x0eSetRecoveryKey\x12\x14.rusdpki.RecoveryKey\x1a\x1f.rusdpki.SetRecoveryKeyResponseb\x06proto3')
+DESCRIPTOR = POOL.AddSerializedFile(b'\n\tpki.proto\x12\x07rusdpki\x1a\trpc.proto\"\xf7\x01\n\x05State\x12(\n\x0bgenerations\x18\x01 \x03(\x0b\x32\x13.rusdpki.Generation\x12 \n\x07records\x18\x02 \x03(\x0b\x32\x0f.rusdpki.Record\x12\x19\n\x11member_lifetime_s\x18\x03 \x01(\x04\x12\x18\n\x10requires_records\x18\x04 \x01(\x08\x12*\n\x0crecovery_key\x18\x05 \x01(\x0b\x32\x14.rusdpki.RecoveryKey\x12(\n\x0bsuccessions\x18\x06 \x03(\x0b\x32\x13.rusdpki.Succession\x12\x17\n\x0f\x66oreign_issuers\x18\x07 \x03(\t\"V\n\x0bRecoveryKey\x12\x0f\n\x07version\x18\x01 \x01(\x04\x12\x11\n\trecipient\x18\x02 \x01(\t\x12\x10\n\x08verifier\x18\x03 \x01(\x0c\x12\x11\n\tleft_with\x18\x04 \x01(\x0c\"?\n\nSuccession\x12\x0e\n\x06notice\x18\x01 \x01(\x0c\x12\x11\n\tpeer_urls\x18\x02 \x03(\t\x12\x0e\n\x06issuer\x18\x03 \x01(\t\"\xbd\x01\n\nGeneration\x12\x0e\n\x06number\x18\x01 \x01(\r\x12\"\n\x06\x63lient\x18\x02 \x01(\x0b\x32\x12.rusdpki.Authority\x12 \n\x04peer\x18\x03 \x01(\x0b\x32\x12.rusdpki.Authority\x12(\n\x05phase\x18\x04 \x01(\x0e\x32\x19.rusdpki.Generation.Phase\"/\n\x05Phase\x12\x0b\n\x07\x43REATED\x10\x00\x12\n\n\x06SHARED\x10\x01\x12\r\n\tLAST_KEYS\x10\x02\"H\n\tAuthority\x12\x13\n\x0b\x63\x65rtificate\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\t\x12\x19\n\x11\x63ross_certificate\x18\x03 \x01(\t\"\xdb\x02\n\x06Record\x12\x0e\n\x06serial\x18\x01 \x01(\t\x12\"\n\x04kind\x18\x02 \x01(\x0e\x32\x14.rusdpki.Record.Kind\x12\x0c\n\x04user\x18\x03 \x01(\t\x12\x0e\n\x06issuer\x18\x04 \x01(\t\x12\x12\n\nexpires_at\x18\x05 \x01(\x03\x12\x12\n\nis_revoked\x18\x06 \x01(\x08\x12\x0e\n\x06holder\x18\x07 \x01(\t\x12\x13\n\x0bredeemed_by\x18\x08 \x01(\t\x12\x0b\n\x03key\x18\t \x01(\x0c\x12\x0c\n\x04\x66ile\x18\n \x01(\t\x12\x1d\n\x05place\x18\x0b \x01(\x0b\x32\x0e.rusdpki.Place\x12\x15\n\rauth_revision\x18\x0c \x01(\x04\x12\x19\n\x11removed_member_id\x18\r \x01(\x06\"F\n\x04Kind\x12\x08\n\x04USER\x10\x00\x12\x0b\n\x07MACHINE\x10\x01\x12\x0e\n\nINVITATION\x10\x02\x12\n\n\x06MEMBER\x10\x03\x12\x0b\n\x07\x46OREIGN\x10\x04\"=\n\x05Place\x12\x0f\n\x07version\x18\x01 \x01(\x04\x12\x11\n\tmember_id\x18\x02 \x01(\x06\x12\x10\n\x08peer_url\x18\x03 \x01(\t\"\x87\x01\n\x0cIssueRequest\x12\"\n\x04kind\x18\x01 \x01(\x0e\x32\x14.rusdpki.Record.Kind\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x12\n\npublic_key\x18\x03 \x01(\t\x12\x12\n\nlifetime_s\x18\x04 \x01(\x04\x12\r\n\x05hosts\x18\x05 \x03(\t\x12\x0e\n\x06holder\x18\x06 \x01(\t\"\xd0\x01\n\rIssueResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x1f\n\x06record\x18\x02 \x01(\x0b\x32\x0f.rusdpki.Record\x12\x13\n\x0b\x63\x65rtificate\x18\x03 \x01(\t\x12\n\n\x02\x63\x61\x18\x04 \x01(\t\x12\x18\n\x10peer_certificate\x18\x05 \x01(\t\x12\x0f\n\x07peer_ca\x18\x06 \x01(\t\x12\x11\n\tendpoints\x18\x07 \x03(\t\x12\x11\n\tca_digest\x18\x08 \x01(\x0c\"\xf0\x01\n\x0bJoinRequest\x12\x0f\n\x07\x61ttempt\x18\x01 \x01(\x0c\x12\x10\n\x08peer_url\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x11\n\thost_name\x18\x04 \x01(\t\x12\x10\n\x08replaces\x18\x05 \x01(\t\x12\x17\n\x0fis_read_replica\x18\x06 \x01(\x08\x12\x17\n\nmay_remove\x18\x07 \x01(\x06H\x00\x88\x01\x01\x12\x14\n\x0cis_returning\x18\x08 \x01(\x08\x12\x12\n\ncluster_id\x18\t \x01(\x06\x12 \n\x07records\x18\n \x03(\x0b\x32\x0f.rusdpki.RecordB\r\n\x0b_may_remove\"\xe6\x02\n\x0cJoinResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x1d\n\x05state\x18\x02 \x01(\x0b\x32\x0e.rusdpki.State\x12\x0c\n\x04name\x18\x03 \x01(\t\x12%\n\x07members\x18\x04 \x03(\x0b\x32\x14.etcdserverpb.Member\x12\"\n\x04lost\x18\x05 \x01(\x0b\x32\x14.etcdserverpb.Member\x12\x13\n\x0bis_admitted\x18\x06 \x01(\x08\x12\x13\n\x0bunreachable\x18\x07 \x03(\t\x12\x11\n\tmember_id\x18\x08 \x01(\x06\x12>\n\rstandby_flags\x18\t \x03(\x0b\x32\'.rusdpki.JoinResponse.StandbyFlagsEntry\x1a\x33\n\x11StandbyFlagsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\"\x1d\n\x0bListRequest\x12\x0e\n\x06unless\x18\x01 \x01(\x0c\"\xc6\x01\n\x0cListResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12 \n\x07records\x18\x02 \x03(\x0b\x32\x0f.rusdpki.Record\x12\x0f\n\x07issuers\x18\x03 \x03(\t\x12\x12\n\ngeneration\x18\x04 \x01(\r\x12\x10\n\x08unlisted\x18\x05 \x03(\t\x12\x1f\n\x17has_previous_version_ca\x18\x06 \x01(\x08\x12\x0e\n\x06\x64igest\x18\x07 \x01(\x0c\" \n\rRevokeRequest\x12\x0f\n\x07serials\x18\x01 \x03(\t\"S\n\x0eRevokeResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x13\n\x0bunconfirmed\x18\x02 \x03(\t\"#\n\rRotateRequest\x12\x12\n\ngeneration\x18\x01 \x01(\r\"Q\n\x0eRotateResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x11\n\tobstacles\x18\x02 \x03(\t\"F\n\x16SetRecoveryKeyResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\"d\n\x0bSyncRequest\x12\x0e\n\x06\x64igest\x18\x01 \x01(\x0c\x12\x1d\n\x05state\x18\x02 \x01(\x0b\x32\x0e.rusdpki.State\x12\x15\n\rknows_buckets\x18\x03 \x01(\x08\x12\x0f\n\x07\x62uckets\x18\x04 \x03(\r\"\x8e\x01\n\x0cSyncResponse\x12\x1d\n\x05state\x18\x01 \x01(\x0b\x32\x0e.rusdpki.State\x12\x18\n\x10outdated_clients\x18\x02 \x03(\t\x12\x0f\n\x07\x64igests\x18\x03 \x03(\x06\x12\x12\n\nis_partial\x18\x04 \x01(\x08\x12\x0c\n\x04time\x18\x05 \x01(\x01\x12\x12\n\nis_unsaved\x18\x06 \x01(\x08\x32\xe6\x02\n\x03Pki\x12\x36\n\x05Issue\x12\x15.rusdpki.IssueRequest\x1a\x16.rusdpki.IssueResponse\x12\x33\n\x04Join\x12\x14.rusdpki.JoinRequest\x1a\x15.rusdpki.JoinResponse\x12\x33\n\x04List\x12\x14.rusdpki.ListRequest\x1a\x15.rusdpki.ListResponse\x12\x39\n\x06Revoke\x12\x16.rusdpki.RevokeRequest\x1a\x17.rusdpki.RevokeResponse\x12\x39\n\x06Rotate\x12\x16.rusdpki.RotateRequest\x1a\x17.rusdpki.RotateResponse\x12G\n\x0eSetRecoveryKey\x12\x14.rusdpki.RecoveryKey\x1a\x1f.rusdpki.SetRecoveryKeyResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -26,49 +26,49 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_STATE']._serialized_start=34
   _globals['_STATE']._serialized_end=281
   _globals['_RECOVERYKEY']._serialized_start=283
-  _globals['_RECOVERYKEY']._serialized_end=350
-  _globals['_SUCCESSION']._serialized_start=352
-  _globals['_SUCCESSION']._serialized_end=415
-  _globals['_GENERATION']._serialized_start=418
-  _globals['_GENERATION']._serialized_end=607
-  _globals['_GENERATION_PHASE']._serialized_start=560
-  _globals['_GENERATION_PHASE']._serialized_end=607
-  _globals['_AUTHORITY']._serialized_start=609
-  _globals['_AUTHORITY']._serialized_end=681
-  _globals['_RECORD']._serialized_start=684
-  _globals['_RECORD']._serialized_end=1031
-  _globals['_RECORD_KIND']._serialized_start=961
-  _globals['_RECORD_KIND']._serialized_end=1031
-  _globals['_PLACE']._serialized_start=1033
-  _globals['_PLACE']._serialized_end=1094
-  _globals['_ISSUEREQUEST']._serialized_start=1097
-  _globals['_ISSUEREQUEST']._serialized_end=1232
-  _globals['_ISSUERESPONSE']._serialized_start=1235
-  _globals['_ISSUERESPONSE']._serialized_end=1443
-  _globals['_JOINREQUEST']._serialized_start=1446
-  _globals['_JOINREQUEST']._serialized_end=1686
-  _globals['_JOINRESPONSE']._serialized_start=1689
-  _globals['_JOINRESPONSE']._serialized_end=2047
-  _globals['_JOINRESPONSE_STANDBYFLAGSENTRY']._serialized_start=1996
-  _globals['_JOINRESPONSE_STANDBYFLAGSENTRY']._serialized_end=2047
-  _globals['_LISTREQUEST']._serialized_start=2049
-  _globals['_LISTREQUEST']._serialized_end=2078
-  _globals['_LISTRESPONSE']._serialized_start=2081
-  _globals['_LISTRESPONSE']._serialized_end=2279
-  _globals['_REVOKEREQUEST']._serialized_start=2281
-  _globals['_REVOKEREQUEST']._serialized_end=2313
-  _globals['_REVOKERESPONSE']._serialized_start=2315
-  _globals['_REVOKERESPONSE']._serialized_end=2398
-  _globals['_ROTATEREQUEST']._serialized_start=2400
-  _globals['_ROTATEREQUEST']._serialized_end=2435
-  _globals['_ROTATERESPONSE']._serialized_start=2437
-  _globals['_ROTATERESPONSE']._serialized_end=2518
-  _globals['_SETRECOVERYKEYRESPONSE']._serialized_start=2520
-  _globals['_SETRECOVERYKEYRESPONSE']._serialized_end=2590
-  _globals['_SYNCREQUEST']._serialized_start=2592
-  _globals['_SYNCREQUEST']._serialized_end=2692
-  _globals['_SYNCRESPONSE']._serialized_start=2695
-  _globals['_SYNCRESPONSE']._serialized_end=2837
-  _globals['_PKI']._serialized_start=2840
-  _globals['_PKI']._serialized_end=3198
+  _globals['_RECOVERYKEY']._serialized_end=369
+  _globals['_SUCCESSION']._serialized_start=371
+  _globals['_SUCCESSION']._serialized_end=434
+  _globals['_GENERATION']._serialized_start=437
+  _globals['_GENERATION']._serialized_end=626
+  _globals['_GENERATION_PHASE']._serialized_start=579
+  _globals['_GENERATION_PHASE']._serialized_end=626
+  _globals['_AUTHORITY']._serialized_start=628
+  _globals['_AUTHORITY']._serialized_end=700
+  _globals['_RECORD']._serialized_start=703
+  _globals['_RECORD']._serialized_end=1050
+  _globals['_RECORD_KIND']._serialized_start=980
+  _globals['_RECORD_KIND']._serialized_end=1050
+  _globals['_PLACE']._serialized_start=1052
+  _globals['_PLACE']._serialized_end=1113
+  _globals['_ISSUEREQUEST']._serialized_start=1116
+  _globals['_ISSUEREQUEST']._serialized_end=1251
+  _globals['_ISSUERESPONSE']._serialized_start=1254
+  _globals['_ISSUERESPONSE']._serialized_end=1462
+  _globals['_JOINREQUEST']._serialized_start=1465
+  _globals['_JOINREQUEST']._serialized_end=1705
+  _globals['_JOINRESPONSE']._serialized_start=1708
+  _globals['_JOINRESPONSE']._serialized_end=2066
+  _globals['_JOINRESPONSE_STANDBYFLAGSENTRY']._serialized_start=2015
+  _globals['_JOINRESPONSE_STANDBYFLAGSENTRY']._serialized_end=2066
+  _globals['_LISTREQUEST']._serialized_start=2068
+  _globals['_LISTREQUEST']._serialized_end=2097
+  _globals['_LISTRESPONSE']._serialized_start=2100
+  _globals['_LISTRESPONSE']._serialized_end=2298
+  _globals['_REVOKEREQUEST']._serialized_start=2300
+  _globals['_REVOKEREQUEST']._serialized_end=2332
+  _globals['_REVOKERESPONSE']._serialized_start=2334
+  _globals['_REVOKERESPONSE']._serialized_end=2417
+  _globals['_ROTATEREQUEST']._serialized_start=2419
+  _globals['_ROTATEREQUEST']._serialized_end=2454
+  _globals['_ROTATERESPONSE']._serialized_start=2456
+  _globals['_ROTATERESPONSE']._serialized_end=2537
+  _globals['_SETRECOVERYKEYRESPONSE']._serialized_start=2539
+  _globals['_SETRECOVERYKEYRESPONSE']._serialized_end=2609
+  _globals['_SYNCREQUEST']._serialized_start=2611
+  _globals['_SYNCREQUEST']._serialized_end=2711
+  _globals['_SYNCRESPONSE']._serialized_start=2714
+  _globals['_SYNCRESPONSE']._serialized_end=2856
+  _globals['_PKI']._serialized_start=2859
+  _globals['_PKI']._serialized_end=3217
 # @@protoc_insertion_point(module_scope)

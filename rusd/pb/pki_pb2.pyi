@@ -27,14 +27,16 @@ class State(_message.Message):
     def __init__(self, generations: _Optional[_Iterable[_Union[Generation, _Mapping]]] = ..., records: _Optional[_Iterable[_Union[Record, _Mapping]]] = ..., member_lifetime_s: _Optional[int] = ..., requires_records: _Optional[bool] = ..., recovery_key: _Optional[_Union[RecoveryKey, _Mapping]] = ..., successions: _Optional[_Iterable[_Union[Succession, _Mapping]]] = ..., foreign_issuers: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class RecoveryKey(_message.Message):
-    __slots__ = ("version", "recipient", "verifier")
+    __slots__ = ("version", "recipient", "verifier", "left_with")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     RECIPIENT_FIELD_NUMBER: _ClassVar[int]
     VERIFIER_FIELD_NUMBER: _ClassVar[int]
+    LEFT_WITH_FIELD_NUMBER: _ClassVar[int]
     version: int
     recipient: str
     verifier: bytes
-    def __init__(self, version: _Optional[int] = ..., recipient: _Optional[str] = ..., verifier: _Optional[bytes] = ...) -> None: ...
+    left_with: bytes
+    def __init__(self, version: _Optional[int] = ..., recipient: _Optional[str] = ..., verifier: _Optional[bytes] = ..., left_with: _Optional[bytes] = ...) -> None: ...
 
 class Succession(_message.Message):
     __slots__ = ("notice", "peer_urls", "issuer")

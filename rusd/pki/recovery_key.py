@@ -14,6 +14,8 @@ public half in their `State`, and put that state into each backup as a *seal*, e
 4. The lost machines may return, and clients would still trust them. They cannot tell the new
    machines from removed ones, which also have the CAs' keys. So the new machines keep sending them
    a *notice*, signed with a key that is derived from the recovery key, on which they retire.
+5. `rusd init` leaves the key in a file. If that machine is removed before the file was moved away,
+   the key has left with it, and the members accept no notice until it is replaced.
 """
 
 import hmac

@@ -126,7 +126,7 @@ def merge(one: pb.State, other: pb.State) -> pb.State:
         foreign_issuers=sorted({*one.foreign_issuers, *other.foreign_issuers}),
     )
     # Safety: the later key wins, or an old copy would bring back one that was replaced.
-    key = max(one.recovery_key, other.recovery_key, key=lambda x: (x.version, x.recipient))
+    key = max(one.recovery_key, other.recovery_key, key=_recovery_key_order)
     if key.version:
         merged.recovery_key.CopyFrom(key)
     records: dict[str, pb.Record] = {}
@@ -137,6 +137,10 @@ def merge(one: pb.State, other: pb.State) -> pb.State:
     merged.successions.extend(x for _, x in sorted(successions.items()) if x.issuer in issuers)
     merged.records.extend(each for _, each in sorted(records.items()) if each.issuer in issuers)
     return merged
+
+
+def _recovery_key_order(key: pb.RecoveryKey) -> tuple[int, str, bool, bytes]:
+    return key.version, key.recipient, not key.left_with, key.left_with
 
 
 def merge_record(known: pb.Record, other: pb.Record) -> pb.Record:

@@ -67,6 +67,9 @@ def test_added_voter_that_lost_its_disk_loses_no_acknowledged_write(
     """Only m2 has a write. At most an unapplied entry tells m1 that m3 has run."""
     add_third_voter(testbed, flags)
     if has_sign:
+        # The entry with m3's key would make m1 store that the one before it is committed.
+        for name in "m1", "m2":
+            testbed.members[name].opened.consensus._key_recorder.stop()
         start_all(testbed)
     else:
         testbed.start("m3")

@@ -215,6 +215,31 @@ def test_stray_restore_does_not_retire_a_cluster_that(reason):
         play(script, 1)
 
 
+@pytest.mark.parametrize("is_moved", [False, True])
+def test_recovery_key_that_leaves_with_its_machine_retires_nobody(is_moved):
+    def script(year, m1, m2, m3):
+        key = shutil.copy(m1.pki / "recovery.key", year.new_directory())
+        if is_moved:
+            (m1.pki / "recovery.key").unlink()
+            year.driver.sleep(3.0)
+        save_snapshot(year, m2)
+        assert remove(year, m2, m1).ok
+        year.driver.sleep(6.0)
+        assert ("cert recovery-key" in year.driver.complaint(m3)) != is_moved
+        new = year.sites[3]
+        year.driver.isolate(new)
+        assert year.rusd(new, *init_from_words(new, year.snapshot.path, key)).ok
+        year.driver.end_faults()
+        year.driver.sleep(20.0)
+        assert year.driver.is_running(m2) != is_moved
+        if not is_moved:
+            assert year.rusd(m2, "cert", "recovery-key", str(year.new_directory())).ok
+            assert "cert recovery-key" not in year.driver.complaint(m3)
+
+    with patch("tests.year.recoveries.take_recovery_key"):
+        play(script)
+
+
 def test_removed_machines_stay_out():
     def script(year, m1, m2, m3):
         save_snapshot(year, m1)

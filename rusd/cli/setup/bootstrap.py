@@ -131,7 +131,12 @@ def _create_cluster(
     state.member_lifetime_s = lifetime_s or state.member_lifetime_s
     shared = SharedTrust(request.hosts, client_cas)
     machine.write_certificates(state, settings["name"], (request.address,), shared)
+    state = machine.pki.load()
+    own_keys = machine.pki.own_keys()
+    (peer_key,) = (x.key for x in state.records if x.file == "peer" and x.key in own_keys)
+    state.recovery_key.left_with = peer_key
     host.before_change(key_file)
+    machine.pki.save(state)
     key.write(key_file, RECOVERY_KEY_PURPOSE)
     host.echo(f"Created a cluster with mutual TLS and authentication: {settings['name']} at {url}")
     report_files(machine, settings)

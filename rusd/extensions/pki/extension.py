@@ -1,7 +1,6 @@
 """Connects a member to its `--pki-dir`."""
 
 import asyncio
-import os
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
@@ -15,6 +14,7 @@ from rusd.diagnosis.problems import Problem
 from rusd.extensions.pki.expiry import IssuedExpiry
 from rusd.extensions.pki.holders import HolderTracker
 from rusd.extensions.pki.keeper import StateKeeper
+from rusd.extensions.pki.key_custody import KeyCustody
 from rusd.extensions.pki.service import PkiService
 from rusd.extensions.pki.shared_trust import SharedTrustFollower
 from rusd.extensions.pki.succession import NOTICE_INTERVAL_S, NoticeSender
@@ -22,8 +22,6 @@ from rusd.extensions.pki.sync import LedgerSync, RetryLaterError
 from rusd.node.environment import REAL_ENVIRONMENT, Environment
 from rusd.pb import pki_pb2 as pb
 from rusd.pki import state as pki
-from rusd.pki.directory import RECOVERY_KEY_FILE
-from rusd.pki.recovery_key import WHERE_TO_KEEP, time_of_notice
 from rusd.pki.state import PkiError
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import BackgroundTasks, PeriodicTask
@@ -54,6 +52,7 @@ class PkiExtension(Extension):
         self._keeper = StateKeeper(config, environment, log)
         self.ledger = self._keeper.ledger
         self._environment = environment
+        self._custody = KeyCustody(self._keeper)
         self._expiry = IssuedExpiry(
             self.ledger, environment.time, lambda: (x.leaf for x in self._tls.client_connections())
         )
@@ -97,7 +96,7 @@ class PkiExtension(Extension):
         hooks = node.credentials
         hooks.seal = keeper.seal
         hooks.seal_version = lambda: ledger.version if ledger.cas.recovery_key.version else 0
-        hooks.time_of_notice = lambda notice: time_of_notice(ledger.cas.recovery_key, notice)
+        hooks.time_of_notice = self._custody.time_of_notice
         hooks.copy_records = self._copy_records
         hooks.client_names = lambda: [common_name(x.leaf) for x in self._tls.client_connections()]
         call_peer = partial(environment.call_peer, dials_revoked=True)
@@ -138,22 +137,11 @@ class PkiExtension(Extension):
         elif pki.expiry(ca) - self._environment.time() < _CA_WARNING_S:
             message = f"the cluster's CA expires on {ca.not_valid_after_utc:%Y-%m-%d}"
             yield Problem.CA_EXPIRES.found(message)
-        yield from self._recovery_key_findings()
+        yield from self._custody.findings()
         yield from self._notices.findings()
         yield from self._follower.findings()
         yield from self._holders.findings()
         yield from self._expiry.findings()
-
-    def _recovery_key_findings(self) -> Iterator[Finding]:
-        state = self.ledger.cas
-        if state.requires_records and not state.recovery_key.version:
-            yield Problem.NO_RECOVERY_KEY.found(
-                "the cluster has no recovery key, so no backup has its CAs, and the loss of all "
-                "machines would lock out every client"
-            )
-        if os.path.exists(path := self._keeper.directory.path / RECOVERY_KEY_FILE):
-            message = f"the recovery key is still in {path}"
-            yield Problem.RECOVERY_KEY_ON_MACHINE.found(message, where=WHERE_TO_KEEP)
 
     def end_calls(self) -> None:
         self._service.stop()
@@ -211,6 +199,7 @@ class PkiExtension(Extension):
     async def _poll(self) -> None:
         if self._has_caught_up:
             await self._follower.follow()
+        self._custody.follow()
         membership = self._state.membership
         peers = self._node.peers
         level = self._state.feature_level.number

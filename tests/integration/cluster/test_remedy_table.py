@@ -312,6 +312,9 @@ ROWS = [
         "cert revoke"),
     Row(Problem.ROTATION_UNFINISHED, INIT, begin_rotation, "cert rotate-ca",
         before=revoke_all_certificates),
+    # The rotation has replaced the keys of m1, on which the recovery key still is.
+    Row(Problem.RECOVERY_KEY_LEFT_BEHIND, INIT, nothing, "cert recovery-key",
+        lambda _: {"FILE": "new.key"}),
     Row(Problem.CLIENT_CA_UNSHARED, INIT, append_client_ca, "config set"),
     Row(Problem.ENDPOINT_FAILED, BOTH, kill_m3, "doctor",
         lambda d: {"DIR": d.m1.directory / "data"}, after=lambda d: d.m3.restart(), code=1),
@@ -355,6 +358,8 @@ NOT_RUN = {
     Problem.OLD_PRIMARY_UNFENCED: _STANDBY,
     Problem.UPGRADE_UNFINALIZED: "it needs two releases: see ../upgrade/test_doctor.py",
     Problem.KEYS_UNRECORDED: "it needs certificates that version 0.4.0 has issued",
+    Problem.RECOVERY_KEY_LEFT_BEHIND: _ONE_KIND,
+    Problem.NO_RECOVERY_KEY: "it needs a cluster that version 0.4.0 has created",
     Problem.CA_EXPIRES: "it needs clocks that are nine years ahead",
     Problem.ARCHIVE_HAS_OTHER_TIMELINES: "it needs a second cluster on the same archive",
 }
