@@ -115,7 +115,7 @@ def test_automatic_finalization_waits_until_every_member_could_rejoin(bed):
     bed.members["m1"].call("/rusd.Overview/Members", b"", responses.append)
     states = MembersResponse.FromString(bed.wait_for(lambda: responses, "a status")[0]).members
     (step,) = rejoin_steps(states)
-    assert step.startswith("Give m3 credentials: once the upgrade is finalized, it could not")
+    assert step.startswith("Give m3 credentials: once the upgrade is finalized, it would be")
 
     upgrade("m3", bed.password_flag("secret"))
     bed.wait_for(lambda: level.number == MAX_FEATURE_LEVEL, "the upgrade is finalized")

@@ -7,6 +7,7 @@ from contextlib import nullcontext
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_network
+from types import SimpleNamespace
 
 import pytest
 from cryptography import x509
@@ -14,7 +15,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from rusd.maintenance.member_checks import check_ca_renewals
+from rusd.maintenance.member_checks import check_tls_files
 from rusd.pki.authority import CertificateAuthority, Credential
 from rusd.tls.context import dial_context, server_context
 from rusd.tls.errors import TlsError
@@ -75,7 +76,8 @@ def test_renewal_with_a_new_key_identifier_is_survived_and_explained(
         renew(certs, NEW_KEY_ID)
         connect(certs, verifier)
     assert "previous certificate is kept" in logs.entries("warn")[0]["msg"]
-    assert "key identifier" in next(check_ca_renewals(verifier.trust.problems)).message
+    tls = SimpleNamespace(ca_problems=verifier.trust.problems, reload_errors=list)
+    assert "key identifier" in next(check_tls_files(tls)).message
 
 
 @pytest.mark.parametrize("without", [None, x509.SubjectKeyIdentifier.oid])
