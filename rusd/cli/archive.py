@@ -99,8 +99,8 @@ def status(
         document = cluster.to_json()
     else:
         raise CommandError(
-            "the cluster has no archive. Start its members with --archive-url, and with archive"
-            " among their --extensions"
+            "the cluster has no archive. Run `rusd config set archive-url URL`. The members need"
+            " archive among their --extensions"
         )
     click.echo(json.dumps(document) if output_format == "json" else "\n".join(lines))
     if not document["healthy"]:

@@ -30,7 +30,10 @@ def healthcheck(
     timeout: float,
     allow_learner: bool,
 ) -> None:
-    """Exit with 0 if the member serves reads and writes, else with 1."""
+    """Exit with 0 if the member serves reads and writes, else with 1.
+
+    A machine's context checks that machine's member, and any other context all its endpoints.
+    """
     reject_arguments(args)
     if not endpoint:
         raise bad_arguments_error("--endpoint is empty")
@@ -40,8 +43,14 @@ def healthcheck(
         raise bad_arguments_error(str(error)) from None
     if session.settings.context:
         endpoint = session.local_endpoints()
+    failures = []
     for each in endpoint:
-        _check(each, session.settings._replace(command_timeout=timeout), allow_learner)
+        try:
+            _check(each, session.settings._replace(command_timeout=timeout), allow_learner)
+        except CommandError as error:
+            failures.append(error.message)
+    if failures:
+        raise CommandError("; ".join(failures))
 
 
 def _check(endpoint: str, settings: GlobalFlags, allow_learner: bool) -> None:

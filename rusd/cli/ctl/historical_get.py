@@ -38,9 +38,9 @@ _HISTORY_UNAVAILABLE_ERRORS: Final = (
 )
 _NO_ARCHIVE_ERROR: Final = "has no archive"
 _NO_ARCHIVE_ADVICE: Final = (
-    "Reading compacted history needs an archive (`rusd --archive-url`, with archive among its "
-    "--extensions). Alternatively, restore a snapshot from that time to a second server (`rusd "
-    "snapshot restore --bump-revision=0`)"
+    "Reading compacted history needs an archive (`rusd config set archive-url URL`). "
+    "Alternatively, restore a snapshot from that time to a second server (`rusd snapshot restore "
+    "--bump-revision=0`)"
 )
 
 

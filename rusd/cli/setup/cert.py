@@ -72,7 +72,9 @@ def _one_argument(args: Sequence[str], what: str) -> str:
 def _user_argument(args: Sequence[str]) -> str:
     user = _one_argument(args, "user")
     if "/" in user or user == "rusd-ca":
-        raise bad_arguments_error("the user's name cannot be that of its files")
+        raise bad_arguments_error(
+            "the user's files are named after it, so it cannot contain a slash or be rusd-ca"
+        )
     if not 0 < len(user.encode()) <= pki.MAX_NAME_BYTES:
         raise bad_arguments_error(f"a name must have 1 to {pki.MAX_NAME_BYTES} bytes")
     return user

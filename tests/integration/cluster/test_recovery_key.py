@@ -91,7 +91,7 @@ def test_snapshot_without_its_key_brings_back_the_data_and_leaves_the_original_a
         old.rusd("snapshot", "save", tmp_path / "backup.db")
         new.init(f"--from={tmp_path}/backup.db")
         assert "each client must change" in new.log.read_text()
-        assert "no archive" in new.rusd("archive", "status", code=1)
+        assert "config set archive-url" in new.rusd("archive", "status", code=1)
         assert not admits(old, "shop", new, new.pki / "client-ca.crt")
         new.rusd("cert", "issue", "shop")
         assert admits(new, "shop", new)

@@ -229,3 +229,9 @@ def test_advice_about_certificates_names_the_context_once() -> None:
     with pytest.raises(CommandError) as raised, CommandSession(settings):
         raise CommandError(advice % " --context=test")
     assert raised.value.message == expected
+
+
+@pytest.mark.parametrize("name", ["a/b", "rusd-ca"])
+def test_name_that_cannot_be_a_file_is_explained(name: str) -> None:
+    error = invoke_cli(serve, ["cert", "issue", name]).stderr
+    assert "cannot contain a slash or be rusd-ca" in error

@@ -92,6 +92,9 @@ def test_healthcheck_checks_each_endpoint_of_its_flag_but_not_of_the_variable(
     with fake_http_server(200, b'{"health":"true"}') as url:
         assert run_healthcheck("--endpoints", url) == (0, f"{url} is healthy\n")
         assert run_healthcheck("--endpoints", f"{url},{dead}")[0] == 1
+        code, output = run_healthcheck("--endpoints", f"{dead},{url}")
+        assert code == 1
+        assert f"{url} is healthy" in output
         assert run_healthcheck("--endpoints=")[0] != 0
 
 

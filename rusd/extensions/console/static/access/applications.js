@@ -51,7 +51,9 @@ export const giveAccess = (shown, user = '') =>
 			renderCommand(formatCommand('rusd cert issue', { prefix: parseKey(values.prefix) || false }, toBytes(values.name) || 'NAME')),
 		],
 		apply: async (access, { name, prefix }) => {
-			if (checkName(name).includes('/') || name === 'rusd-ca') throw new InputError('The name cannot be that of its files.');
+			if (checkName(name).includes('/') || name === 'rusd-ca') {
+				throw new InputError('The user’s files are named after it, so it cannot contain a slash or be rusd-ca.');
+			}
 			const { id } = login;
 			const issued = await issueCertificate(name);
 			// A user that is created without a password can never get one.
