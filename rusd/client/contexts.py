@@ -104,6 +104,17 @@ def machine_directory(context: Context) -> Path | None:
     return key.parent if is_generated else None
 
 
+def is_retired(context: Context) -> bool:
+    """Returns whether a context is that of a machine that has left its cluster. Raises OSError."""
+    if (pki_dir := machine_directory(context)) is None:
+        return False
+    # Imported here because only a machine of a cluster needs it.
+    from rusd.config.machine import read_machine
+
+    record = read_machine(pki_dir)
+    return record.state == record.RETIRED
+
+
 def parse_context(content: bytes, source: str) -> Context:
     """Returns the context in a result of `format_context`. Raises ContextError, naming `source`."""
     try:

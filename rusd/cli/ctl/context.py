@@ -128,9 +128,9 @@ def remove(_session: CommandSession, args: tuple[str, ...]) -> None:
 def export(session: CommandSession, args: tuple[str, ...]) -> None:
     """Write a context with its certificates, key and password to FILE, or with "-" to stdout.
 
-    Exports the current context, or the one of --context. For the context of `rusd init` or `rusd
-    join`, the cluster issues a new certificate of root. `rusd cert list` shows it under the name of
-    FILE, and `rusd cert revoke` ends it.
+    Exports the current context, or the one of --context. If it logs in with root's certificate in a
+    cluster from `rusd init`, the cluster issues a new one. `rusd cert list` shows it under the name
+    of FILE, and `rusd cert revoke` ends it.
     """
     file = _only_argument(args, 'the file to write, or "-"')
     if not (name := session.settings.context):
@@ -140,20 +140,37 @@ def export(session: CommandSession, args: tuple[str, ...]) -> None:
     if is_special and file != "-":
         raise bad_arguments_error(f'{file} is not a regular file: use "-" for standard output')
     saved = contexts.load_context(name)
-    if contexts.machine_directory(saved) is None:
-        text = contexts.export_context(saved)
-    else:
-        text = _export_with_own_certificate(session, saved, Path(file).name)
     if file == "-":
-        click.echo(text, nl=False)
+        click.echo(_export(session, saved, file), nl=False)
         return
+    # The file is opened first, so that a wrong path leaves no certificate of root behind.
     with atomic_output_file(Path(file)) as output:
-        output.write(text.encode())
+        output.write(_export(session, saved, Path(file).name).encode())
     click.echo(f'Wrote the context "{name}" to {file}. Keep it secret: it has the credentials.')
 
 
+def _export(session: CommandSession, saved: Context, holder: str) -> str:
+    if contexts.machine_directory(saved) or _logs_in_as_issued_root(saved):
+        return _export_with_own_certificate(session, saved, holder)
+    return contexts.export_context(saved)
+
+
+def _logs_in_as_issued_root(saved: Context) -> bool:
+    if saved.user or not saved.cert:
+        return False
+    # Imported here because the other commands do not need the certificate libraries.
+    from rusd.pki import state as pki
+
+    content = Path(saved.cert).read_bytes()
+    return pki.is_from_init(content) and (
+        pki.common_name(pki.decode(content.decode("latin-1")).subject) == pki.ROOT_USER
+    )
+
+
 def _export_with_own_certificate(session: CommandSession, saved: Context, holder: str) -> str:
-    """A copy of a machine's key could not be revoked alone, and would end with that machine."""
+    """A copy of a key could not be revoked alone. It would also end with the original, which an
+    administrator revokes after exporting its replacement.
+    """
     # Imported here because the other commands do not need the certificate libraries.
     from rusd.cli.setup.methods import issue
     from rusd.pb.pki_pb2 import IssueRequest

@@ -44,6 +44,16 @@ def context_of_endpoints(endpoints: Sequence[str]) -> str:
     return name if is_member else ""
 
 
+def context_listing(endpoint: str) -> str:
+    """Returns the name of a context that lists `endpoint`, preferably the current one, or ""."""
+    with suppress(OSError):
+        for name in (contexts.current_context_name(), *contexts.context_names()):
+            with suppress(ValueError, OSError):
+                if has_endpoints(contexts.load_context(name), [endpoint]):
+                    return name
+    return ""
+
+
 def _is_signed_by(context: Context, target: str) -> bool:
     # Imported here because most commands need no handshake of their own.
     from rusd.tls.trust import client_ssl_context
@@ -59,8 +69,9 @@ def _is_signed_by(context: Context, target: str) -> bool:
     return False
 
 
-def follow_members(name: str, client: "CtlClient") -> None:
-    """Replaces the endpoints of an imported context by the voters' client URLs.
+def follow_members(name: str, client: "CtlClient") -> set[str]:
+    """Replaces the endpoints of an imported context by the voters' client URLs. Returns the
+    endpoints that it has dropped.
 
     A context that names no member, such as that of a load balancer, stays as it is. So does any
     whose cluster cannot confirm its members, or whose file cannot be written.
@@ -73,7 +84,7 @@ def follow_members(name: str, client: "CtlClient") -> None:
 
     with suppress(ClientError, ContextError, OSError):
         if not contexts.is_imported(context := contexts.load_context(name)):
-            return
+            return set()
         request = MemberListRequest(linearizable=True)
         members = run(client.transport.call(MEMBER_LIST, request, _TIMEOUT_S)).members
         urls = [url for each in members if not each.isLearner for url in each.clientURLs[:1]]
@@ -83,3 +94,5 @@ def follow_members(name: str, client: "CtlClient") -> None:
         endpoints = tuple(dict.fromkeys((*kept, *added)))
         if kept and endpoints != context.endpoints:
             contexts.save_context(context._replace(endpoints=endpoints))
+            return set(context.endpoints) - set(endpoints)
+    return set()

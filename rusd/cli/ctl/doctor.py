@@ -1,5 +1,6 @@
 """`rusd doctor`: queries every endpoint and prints the result of each check."""
 
+import os
 import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -15,7 +16,7 @@ from rusd import COMPILE_REMEDY
 from rusd.cli.ctl.adapter import DEADLINE_EXCEEDED_TEXT, CtlClient
 from rusd.cli.ctl.base import command, reject_arguments
 from rusd.cli.ctl.connectivity import NOT_SERVING_TEXT, health_reason
-from rusd.cli.ctl.context_members import follow_members
+from rusd.cli.ctl.context_members import context_listing, follow_members
 from rusd.cli.ctl.doctor_bundle import Bundle, collect_bundle, collect_local_bundle
 from rusd.cli.ctl.errors import (
     CommandError,
@@ -24,7 +25,7 @@ from rusd.cli.ctl.errors import (
     unsupported_format_error,
 )
 from rusd.cli.ctl.flags import TEXT, flag
-from rusd.cli.ctl.global_flags import GlobalFlags
+from rusd.cli.ctl.global_flags import GlobalFlags, env_variable_name
 from rusd.cli.ctl.prefix_quotas import describe_largest_prefix, fetch_quota_findings
 from rusd.cli.ctl.printers import encode_go_json
 from rusd.cli.ctl.session import CommandSession, connect_client, resolve_credentials
@@ -95,9 +96,11 @@ def doctor(
     if data_dir is None:
         diagnosis, notes, collected = _examine_endpoints(settings, has_bundle=bool(bundle))
     else:
+        report = _request_local_report(Path(data_dir), settings.command_timeout)
         diagnosis, notes, collected = _examine_locally(
-            Path(data_dir), settings, has_bundle=bool(bundle)
+            report, Path(data_dir), settings, has_bundle=bool(bundle)
         )
+        settings = _for_cluster_of(report.members, settings)
     shown = replace(diagnosis, findings=[_for_user(each, settings) for each in diagnosis.findings])
     shown_notes = list(map(settings.complete_commands, notes))
     if session.printer.name == "json":
@@ -116,6 +119,24 @@ def _for_user(finding: Finding, settings: GlobalFlags) -> Finding:
     if not finding.id:  # version 0.4.0 has no typed commands
         return finding.with_advice(settings.complete_commands(finding.remedy))
     return finding.with_flags(settings.connection_arguments())
+
+
+def _for_cluster_of(view: MembersResponse, settings: GlobalFlags) -> GlobalFlags:
+    """Returns flags that name the cluster of a member that --data-dir has queried, unless the user
+    has named one. The current context and the default endpoint may belong to another cluster.
+    """
+    voters = [each.member for each in view.members if not each.member.isLearner]
+    voters.sort(key=lambda each: view.header.member_id != each.ID)
+    urls = [url for each in voters for url in each.clientURLs]
+    is_named = settings.on_command_line & {"context", "endpoints", "discovery_srv"} or any(
+        os.environ.get(env_variable_name(name)) for name in ("endpoints", "discovery_srv")
+    )
+    if is_named or not urls:
+        return settings
+    if settings.context and (name := next(filter(None, map(context_listing, urls)), "")):
+        return settings._replace(context=name)
+    given = settings.on_command_line | {"endpoints"}
+    return settings._replace(context="", endpoints=(urls[0],), on_command_line=given)
 
 
 def _examine_endpoints(
@@ -144,12 +165,15 @@ def _examine_endpoints(
             for url, view in found.items():
                 if not isinstance(view, str) and is_view_of(view, unseen[url]):
                     responses[url] = views[url] = view
+        if settings.context and (serving := [x for x in views if sees_quorum(views[x])]):
+            former = follow_members(settings.context, clients[serving[0]])
+            # Nothing has to respond at the address of a member that was removed or has moved.
+            if "endpoints" not in settings.on_command_line:
+                responses = {x: responses[x] for x in responses if x in views or x not in former}
         hashes = _fetch_hashes(views, clients, settings) if views else {}
         responding = [clients[endpoint] for endpoint in views]
         diagnosis = diagnose(responses, hashes)
         diagnosis, notes = _add_prefix_usage(diagnosis, responding)
-        if settings.context and (serving := [x for x in views if sees_quorum(views[x])]):
-            follow_members(settings.context, clients[serving[0]])
         collected = collect_bundle(responses, clients) if has_bundle else Bundle()
     notes += list(_informational_notes(most_complete_view(list(views.values())))) if views else []
     return diagnosis, notes, collected
@@ -177,10 +201,9 @@ def _add_health_reasons(
 
 
 def _examine_locally(
-    data_dir: Path, settings: GlobalFlags, *, has_bundle: bool
+    report: LocalReport, data_dir: Path, settings: GlobalFlags, *, has_bundle: bool
 ) -> tuple[Diagnosis, list[str], Bundle]:
-    """Like `_examine_endpoints`, for the member that runs on `data_dir`. Raises `CommandError`."""
-    report = _request_local_report(data_dir, settings.command_timeout)
+    """Like `_examine_endpoints`, for the report of the member that runs on `data_dir`."""
     view = with_diagnosis(report.members)
     reason = "--data-dir does not check it"
     hashes = {each.member.ID: reason for each in view.members if len(view.members) > 1}

@@ -6,6 +6,7 @@ import os
 import signal
 import sys
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Self, TypeVar
 
@@ -21,7 +22,7 @@ from rusd.cli.ctl.global_flags import (
 )
 from rusd.cli.ctl.printers import Printer, make_printer
 from rusd.cli.process import die_of
-from rusd.client.contexts import load_context, machine_directory
+from rusd.client.contexts import ContextError, is_retired, load_context, machine_directory
 from rusd.client.methods import Method, Request, Response
 from rusd.client.options import check_scheme
 from rusd.config.go_literals import format_bool, format_duration
@@ -53,6 +54,8 @@ class CommandSession:
             if has_run and self._flags.context:
                 follow_members(self._flags.context, self._client)
             self._client.close()
+        if isinstance(error, CommandError | CtlRequestError) and self._flags.context:
+            _explain_retirement(self._flags.context)
         # Some errors pass on a member's advice, which lacks the connection flags.
         if isinstance(error, CommandError):
             message = self._flags.complete_commands(error.message)
@@ -83,11 +86,14 @@ class CommandSession:
 
     def local_endpoints(self) -> tuple[str, ...]:
         """Returns the endpoints of a command for one member. With a machine's context and without
-        --endpoints, that is the machine's own member, which the context lists first.
+        --endpoints, that is the machine's own member, which the context lists first. Raises
+        `CommandError` if the machine has no member any more.
         """
         settings = self.settings
         is_implied = settings.context and "endpoints" not in settings.on_command_line
         is_local = is_implied and machine_directory(load_context(settings.context))
+        if is_local and is_retired(load_context(settings.context)):
+            raise CommandError("this machine has no member")
         return settings.endpoints[: 1 if is_local else None]
 
     @cached_property
@@ -137,6 +143,17 @@ class CommandSession:
         """
         all_flags = {**self._flags.connection_flags(), **(flags or {})}
         return format_command(command, *arguments, flags=all_flags)
+
+
+def _explain_retirement(name: str) -> None:
+    """A member closes the connection of a revoked certificate without giving a reason."""
+    with suppress(ContextError, OSError):
+        if is_retired(load_context(name)):
+            click.echo(
+                f'This machine was removed from its cluster, which ends its context "{name}". '
+                "Use a member's machine, or a context that was exported there.",
+                err=True,
+            )
 
 
 def resolve_credentials(settings: GlobalFlags, prompt: str = "Password: ") -> tuple[str, str]:
