@@ -40,7 +40,8 @@ WHERE_TO_KEEP: Final = (
     "Keep it in a password manager or a safe: neither on the cluster's machines, with which it "
     "would be lost, nor beside the backups, which it unlocks"
 )
-_SECRET_KEY: Final = re.compile(rb"^\W*(AGE-SECRET-KEY-1[0-9A-Z]+)", re.MULTILINE)
+_SECRET_KEY: Final = re.compile(rb"AGE-SECRET-KEY-1(?:\s*[0-9A-Z]){1,58}")
+"""A key anywhere in a text, which a password manager may have labeled, joined or wrapped."""
 _MAX_FILE_BYTES: Final = 1 << 20
 _NOTICE: Final = struct.Struct(">Q64s")
 """The time of a recovery in microseconds, and the signature of its decimal digits."""
@@ -62,13 +63,15 @@ class SecretKey:
     def read_all(cls, path: Path) -> list[Self]:
         """Returns the keys in a file. Raises PkiError and OSError."""
         with path.open("rb") as file:
-            found = _SECRET_KEY.findall(file.read(_MAX_FILE_BYTES))
+            # Without its zero bytes, a key in UTF-16, as PowerShell saves it, is ASCII.
+            text = file.read(_MAX_FILE_BYTES).replace(b"\0", b"").upper()
+        found = [b"".join(each.split()) for each in _SECRET_KEY.findall(text)]
         try:
             keys = [cls(str(pyrage.x25519.Identity.from_str(each.decode()))) for each in found]
         except pyrage.IdentityError:
             raise PkiError(f"{path} has a mistyped or truncated key") from None
         if not keys:
-            raise PkiError(f"{path} has no line that begins with AGE-SECRET-KEY-1")
+            raise PkiError(f"{path} has no key, which begins with AGE-SECRET-KEY-1")
         return keys
 
     def write(self, path: Path, purpose: str) -> None:

@@ -1,11 +1,34 @@
 """The recovery key's place in the state, its seals and notices, and a standby's records."""
 
+import pytest
+
 from rusd.pb import pki_pb2 as pb
 from rusd.pki import state as pki
 from rusd.pki.authority import generate_key
 from rusd.pki.ledger import Ledger
 from rusd.pki.recovery_key import SecretKey, seal, time_of_notice, with_recovery_key
 from rusd.tls.key_status import KeyStatus
+
+
+def test_key_is_found_however_it_was_saved(tmp_path):
+    key, other, file = SecretKey.generate(), SecretKey.generate(), tmp_path / "key"
+    text = key.text
+    for saved in (
+        f"# A comment.\r\n{text}\r\n",
+        f"# A comment. {text} ",
+        f'password: "{text}"\nnotes: none',
+        f"{text[:40]}\r\n  {text[40:]}\nnotes",
+        text.lower(),
+    ):
+        for encoding in "utf-8", "utf-8-sig", "utf-16", "utf-16-be":
+            file.write_bytes(saved.encode(encoding))
+            assert SecretKey.read_all(file) == [key]
+    file.write_text(f"{text}\n{other.text}\n")
+    assert SecretKey.read_all(file) == [key, other]
+    for saved, message in (text[:-1], "mistyped or truncated"), (text[16:], "has no key"):
+        file.write_text(saved)
+        with pytest.raises(pki.PkiError, match=message):
+            SecretKey.read_all(file)
 
 
 def test_old_state_never_brings_back_a_replaced_key():
