@@ -21,7 +21,7 @@ from rusd.backup.reader import BackupReader
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pki.authority import CertificateAuthority
 from rusd.pki.recovery_key import SecretKey
-from tests.support.cluster.setup import machines
+from tests.support.cluster.setup import admits, machines
 from tests.support.compat.backup_versions import call_ok, restore_backup, start_without_health_check
 from tests.support.compat.client import CompatClient
 from tests.support.compat.store_dump import latest_hash_kv, read_content
@@ -271,3 +271,19 @@ def test_init_takes_an_etcd_snapshot_and_etcdutl_reads_a_sealed_one(
         assert SecretKey.read_all(m1.pki / "recovery.key")[0].unseal(sealed.seal())
     tools.etcdutl("snapshot", "status", tmp_path / "sealed.db")
     tools.etcdutl("snapshot", "restore", tmp_path / "sealed.db", f"--data-dir={tmp_path}/restored")
+
+
+@pytest.mark.extensions
+def test_role_root_can_be_granted_although_etcd_never_created_it(
+    make_member: MakeMember, tools: SnapshotTools, tmp_path: Path
+) -> None:
+    etcd = make_member("etcd").start()
+    tools.etcdctl(etcd, "put", "greeting", "hello")
+    for words in ("user add root:secret", "user grant-role root root", "auth enable"):
+        tools.etcdctl(etcd, *words.split())
+    tools.etcdctl(etcd, "--user=root:secret", "snapshot", "save", tmp_path / "etcd.db")
+    with machines(tmp_path, 1) as (m1,):
+        m1.init(f"--from={tmp_path}/etcd.db")
+        assert "root" not in m1.rusd("ctl", "role", "list")
+        m1.rusd("cert", "issue", "admin", "--role=root")
+        assert admits(m1, "admin", m1)

@@ -214,7 +214,8 @@ def issue(
     directory = Path(out)
     _prepare_output(directory, "rusd-ca.crt", f"{user}.crt", f"{user}.key")
     existing = session.call(etcd.ROLE_LIST, rpc.AuthRoleListRequest()).roles
-    if missing := [each for each in role if each not in existing]:
+    # The role root can be granted without having been created, so an etcd's data often lacks it.
+    if missing := [each for each in role if each not in (*existing, "root")]:
         raise CommandError(f"there is no role {missing[0]}; the roles are {', '.join(existing)}")
     key, response = methods.issue(session, pb.IssueRequest(name=user, lifetime_s=valid_for))
     # Each prefix has a role of its own, so that no existing role gains permissions for other users.
