@@ -7,7 +7,8 @@ from rusd.config.machine import read_machine
 
 def next_steps(pki_dir: str) -> str:
     """Returns the commands to run next, which depend on the size of the cluster."""
-    count = 1 + len(read_machine(Path(pki_dir)).others)
+    record = read_machine(Path(pki_dir))
+    count = 1 + len(record.others)
     steps = {
         "rusd invite": "print a token for one further machine",
         "rusd join TOKEN --address ADDRESS": "run that on the further machine",
@@ -23,5 +24,7 @@ def next_steps(pki_dir: str) -> str:
         1: "It is the only member, and three survive the loss of one machine.",
         2: "The cluster has two members. The newer one becomes a voter when a third has joined.",
     }.get(count, f"The cluster has {count} members.")
+    if record.expected:
+        summary = "The other machines rejoin automatically. Invite one only to replace a lost one."
     lines = [f"    {command:<38}{purpose}" for command, purpose in steps.items()]
     return "\n".join((f"The member is ready. {summary} Next:", "", *lines, ""))

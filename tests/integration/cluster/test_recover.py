@@ -47,6 +47,7 @@ def test_cluster_goes_back_to_a_snapshot_with_one_command(tmp_path: Path) -> Non
         assert f"this machine has revision {lost_revision}" in plan
         assert "which does not respond" in plan
         wait_for(lambda: "has not returned" in m2.doctor(), TIMEOUT_S, "the finding")
+        assert "It is the only member" not in m2.log.read_text()
         m3.restart()
         m2.wait_for_voters(m1, m2, m3)
         assert [value_on(each) for each in (m1, m2, m3)] == [b"good"] * 3
