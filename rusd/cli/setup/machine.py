@@ -221,6 +221,10 @@ class Machine:
                 )
             if value and name.endswith(("-file", "-dir", "-cert", "-key", "-cacert")):
                 flags[name] = os.path.abspath(value)
+                # The member would not start, and a repeated command cannot correct the flag.
+                # The error omits the value, which may be a secret in place of its file.
+                if not (self.is_set_up or name.endswith("-dir") or exists(Path(value))):
+                    raise CommandError(f"--{name} names no existing file, and nothing was changed")
         return flags
 
     def settings(self, place: Place) -> dict[str, str]:

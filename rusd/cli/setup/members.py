@@ -1,5 +1,6 @@
 """The command lines of `rusd init`, `invite`, `join`, `leave`, `reset`, `move` and `recover`."""
 
+import errno
 import ipaddress
 import json
 import re
@@ -107,7 +108,9 @@ def _reporting_errors() -> Iterator[None]:
     try:
         yield
     except (ConfigError, ContextError, PkiError, TlsError, OSError) as error:
-        raise CommandError(str(error)) from None
+        is_full = isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT)
+        advice = ". Free some space, and repeat the command" if is_full else ""
+        raise CommandError(f"{error}{advice}") from None
 
 
 @click.command(
@@ -156,7 +159,7 @@ cluster, add --standby-of and the other --standby-* flags, which `rusd join` inh
 )
 @click.option(
     "--recovery-key-file",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    type=click.Path(dir_okay=False, path_type=Path),
     help="With --from, also restore the CAs, so that the clients' files keep working.",
 )
 @click.option("--at", metavar="TIME", help=f"With an archive, the point: {TIME_SPEC_HELP}.")

@@ -22,6 +22,10 @@ from rusd.storage.quarantine import quarantine_dirs
 _EXACT_ADVICE: Final = (
     "While the cluster has a quorum, `rusd ctl restore --at` puts the keys back to the exact point"
 )
+_NO_DIGEST_ADVICE: Final = (
+    "If it is etcd's member/snap/db, which never has one, run `rusd snapshot restore FILE "
+    "--skip-hash-check --data-dir DIR`, and give that directory instead"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +62,8 @@ def open_file(path: Path) -> Iterator[Backup]:
             try:
                 reader.check_digest(advance)
             except DigestError as error:
-                raise CommandError(f"{path} is corrupt: {error}") from None
+                advice = "" if reader.has_digest else f". {_NO_DIGEST_ADVICE}"
+                raise CommandError(f"{path} is corrupt: {error}{advice}") from None
             revision = max(reader.status(advance).revision, reader.compacted_revision(), 1)
         yield Backup(reader, str(path), revision, reader.saved_at(), tuple(losses))
 

@@ -82,6 +82,9 @@ def restore_machine(
     """
     if not source.is_archive and (source.at or source.timeline):
         raise CommandError("--at and --timeline need an archive's URL in --from")
+    # The error omits the value, which may be the key in place of its file.
+    if source.key_file and not exists(source.key_file):
+        raise CommandError("--recovery-key-file names no existing file, and nothing was changed")
     keys = SecretKey.read_all(source.key_file) if source.key_file else []
     config = machine.check_new(settings, may_have_data=bool(machine.record().restored_from))
     with ExitStack() as opened:
@@ -194,15 +197,24 @@ def _unseal(
 
     first = open_seal(own)
     if first is None:
+        needed = (
+            "the cluster's latest key, even for an earlier point"
+            if source.is_archive
+            else "the key that the cluster had at that time"
+        )
         raise CommandError(
-            f"{source.key_file} does not open {backup.name}, and nothing was changed. Give the "
-            "key that the cluster had at that time. Without one, the data is restored with new CAs"
+            f"{source.key_file} does not open {backup.name}, and nothing was changed. Give "
+            f"{needed}. Without one, the data is restored with new CAs"
         )
     # Safety: the archive may have later revocations, and a later rotation.
     later = [x for x in map(open_seal, archived.values()) if x and pki.is_same_cluster(x, first)]
     state = reduce(pki.merge, later, first)
     if archived and open_seal(archived[max(archived)]) is None:
-        notes.append("The archive's latest certificates are sealed to another recovery key.")
+        notes.append(
+            "The archive's latest certificates are sealed to another recovery key, so the cluster "
+            "has replaced this one, or was restored before. Stop any machine that is left of it: "
+            "it does not retire, and clients trust it too."
+        )
     if not source.is_archive and later:
         notes.append(f"The archive may have later data: to use it, give --from {redact_urls(url)}.")
     elif not source.is_archive:
@@ -237,7 +249,8 @@ def _advise_clients(backup: Backup, keys: Sequence[SecretKey]) -> list[str]:
     if keys:
         return [
             "The clients' files keep working. Give the clients the new machines' addresses, unless "
-            "they are the same. A lost machine that returns is retired, and keeps its data."
+            "they are the same. A lost machine that returns is retired, and keeps its data. If it "
+            "has a later recovery key than this backup, you must stop it yourself."
         ]
     lines = ["The cluster has new CAs, so each client must change:"]
     if backup.reader.is_from_rusd() and backup.reader.seal():

@@ -57,7 +57,7 @@ def test_archive_and_key_bring_back_the_clients_and_retire_the_lost_machines(tmp
 
         wait_for(is_archived, TIMEOUT_S, "the archived changes")
         restore = f"--from={url}", encryption
-        for file, text in (first_key, "does not open"), (key, "still runs at"):
+        for file, text in (first_key, "the cluster's latest key"), (key, "still runs at"):
             arguments = *new.options, *restore, f"--recovery-key-file={file}"
             assert text in new.rusd("init", *arguments, code=1)
             assert not new.directory.exists()
@@ -89,6 +89,17 @@ def test_snapshot_without_its_key_brings_back_the_data_and_leaves_the_original_a
         old.rusd("cert", "issue", "shop", "--prefix=greeting")
         put(old, "hello")
         old.rusd("snapshot", "save", tmp_path / "backup.db")
+        (tmp_path / "db").write_bytes((tmp_path / "backup.db").read_bytes()[:-32])
+        secret = SecretKey.generate().text
+        for flag, text in (
+            ("--bump-revision=0", "--skip-hash-check --data-dir"),
+            (f"--archive-key-file={secret}", "--archive-key-file names no existing file"),
+            (f"--recovery-key-file={secret}", "--recovery-key-file names no existing file"),
+        ):
+            error = new.rusd("init", *new.options, f"--from={tmp_path}/db", flag, code=1)
+            assert text in error
+            assert secret not in error
+            assert not new.directory.exists()
         new.init(f"--from={tmp_path}/backup.db")
         assert "each client must change" in new.log.read_text()
         assert "config set archive-url" in new.rusd("archive", "status", code=1)
