@@ -3,7 +3,7 @@
 A row has the check, the severity and the remedy. A second remedy replaces the first on a machine
 from `rusd init` or `rusd join`. In a remedy, each word between backticks is one argument of a
 command, `{name}` is a value of the finding, and a word in capitals is for the operator to choose.
-`tests/integration/cluster/test_remedy_table.py` runs the commands.
+`tests/integration/cluster/test_remedy_table.py` requires that a test runs each command.
 """
 
 # Rows are compared by identity, so two equal ones stay two problems.
@@ -38,6 +38,7 @@ _RAISE_LIMIT: Final = (
 )
 _MOVE: Final = "`rusd move --address={address} --dir={machine}`"
 _RECOVER: Final = "`rusd recover --dir={machine}`"
+_PROMOTE: Final = "If this copy is the right one, run `rusd standby promote --force`"
 _REVOKE: Final = "If it is unused, run `rusd cert revoke {serial}`"
 _ROTATE: Final = "Run `rusd cert rotate-ca`"
 _NEW_RECOVERY_KEY: Final = "Run `rusd cert recovery-key FILE`"
@@ -72,8 +73,8 @@ class Problem(Enum):
         "which needs no login")
     ENDPOINTS_DIFFER = _Critical(Check.HISTORY,
         "Check --endpoints, and repeat the command if the membership has just changed. Otherwise "
-        "the cluster has split: stop client writes, and run `rusd conflict show --data-dir=DIR`. "
-        f"{KEEP_DATA_ADVICE}")
+        f"the cluster has split. {KEEP_DATA_ADVICE}. Stop client writes, compare the histories "
+        f"with {_RESOLVE}")
     HASHES_DIFFER = _Critical(Check.HASHES,
         f"{KEEP_DATA_ADVICE}. Save a snapshot of each member, then compare their keys")
 
@@ -118,7 +119,8 @@ class Problem(Enum):
         f"Open the port, or run {_MOVE} on that machine")
     CLOCKS_DIFFER = _Warning(Check.CLOCKS, "Synchronize the clocks with NTP")
     CLOCK_DELAYS_BUMP = _Critical(Check.CLOCKS,
-        "Set the clock, or restore all members again with --bump-revision=N")
+        "Set the clock, or restore all members again with --bump-revision=N",
+        "Set the clock")
     UPGRADE_UNFINISHED = _Warning(Check.UPGRADE, "{step}")
     UPGRADE_UNFINALIZED = _Warning(Check.UPGRADE,
         "Once the cluster is healthy, run `rusd upgrade finalize`, which rules out a rollback. "
@@ -131,7 +133,7 @@ class Problem(Enum):
         f"Mount the missing disks, or run {_RECOVER} on this machine")
     MEMBER_UNLISTED = _Critical(Check.HISTORY,
         "Stop it, move its data directory away, and start it with --join",
-        "Run `rusd reset --dir={machine}` on its machine, which can then join again")
+        "Stop it, and run `rusd reset --dir={machine}` on its machine, which can then join again")
     PEER_BLOCKED = _Critical(Check.HISTORY,
         f"{_START_PEERS}. {LOST_VOTER_ADVICE}",
         f"{_START_PEERS}. If a quorum is permanently lost, run {_RECOVER} on a machine with data")
@@ -146,9 +148,11 @@ class Problem(Enum):
         "Keep its data directory, which may hold the only copy of acknowledged writes. Compare the "
         f"histories with {_RESOLVE}")
     LOST_HISTORY = _Critical(Check.HISTORY,
-        "Restore all members with that command. To give up those changes, restart one member with "
-        "--force-new-cluster instead. If this cluster is a copy, restart its members with "
-        "--archive-url=none. See docs/operations/archive.md")
+        "Restore all members with `rusd archive restore --timeline={timeline} --data-dir=DIR "
+        "{url}`. To give up those changes, restart one member with --force-new-cluster instead. "
+        "If this cluster is a copy, also give that member --archive-url=none. See "
+        "docs/operations/archive.md",
+        f"Run {_RECOVER} on one machine, which continues from the archive")
     CORRUPT_FILE = _Critical(Check.CHECKSUMS,
         "Check the disk, then replace this member unless it is repaired automatically: see "
         f"{_RECOVERY}#data-corruption")
@@ -202,7 +206,8 @@ class Problem(Enum):
         "Put the current root password into the file of --root-password-file. Or use peer "
         "certificates that no client can have, and name them in --peer-cert-allowed-cn")
     READ_REPLICA_FLAG_MISSING = _Warning(Check.BOOTSTRAP_FLAGS,
-        "Add --read-replica and --join to its flags")
+        "Add --read-replica and --join to its flags",
+        "Set read-replica to true in its configuration file")
     PEERS_NOT_NAMED = _Warning(Check.BOOTSTRAP_FLAGS,
         "Add --join={urls} to its flags, or list all members in --initial-cluster")
     PEER_PORT_OPEN = _Warning(Check.PEER_AUTH,
@@ -260,12 +265,12 @@ class Problem(Enum):
     ARCHIVE_FLAG_IGNORED = _Warning(Check.BACKUP, "Restart all members with the same archive flags")
     ARCHIVE_HAS_OTHER_TIMELINES = _Warning(Check.BACKUP,
         "If this cluster has lost data, restore it from one of them. Otherwise give other clusters "
-        "their own --archive-url. Run `rusd archive delete URL --timeline=NAME` for an old "
+        "their own archive URL. Run `rusd archive delete URL --timeline=NAME` for an old "
         "timeline only when you no longer need to restore from it")
     ARCHIVE_RETENTION_FAILS = _Warning(Check.BACKUP,
         "Check that the credentials may delete objects")
     ARCHIVE_LABELS_AHEAD = _Warning(Check.BACKUP,
-        "Check the clock. Restore by revision, or start over with another --archive-url")
+        "Check the clock. Restore by revision, or start over with another archive URL")
     ARCHIVE_CLOCK_DIFFERS = _Warning(Check.BACKUP, "Synchronize both clocks with NTP")
     AUDIT_LOG_UNUSABLE = _Critical(Check.SETTINGS,
         "Let the member write to that path, which it retries by itself, or choose another with "
@@ -277,8 +282,10 @@ class Problem(Enum):
         "only copy of the lost writes")
     STANDBY_UNPROTECTED = _Critical(Check.STANDBY, "{advice}")
     STANDBY_STOPPED = _Critical(Check.STANDBY,
-        "If this copy is the right one, run `rusd standby promote --force`; otherwise stop all "
-        "members, move their data directories away, and start them again")
+        f"{_PROMOTE}; otherwise stop all members, move their data directories away, and start them "
+        "again",
+        f"{_PROMOTE}; otherwise run `rusd reset --erase-data --dir={{machine}}` on each machine, "
+        "and create the standby again")
     OLD_PRIMARY_UNFENCED = _Warning(Check.STANDBY,
         "This cluster keeps trying to fence it. If it is gone for good, end that with `rusd "
         "standby abort`")

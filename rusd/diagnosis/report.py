@@ -119,7 +119,8 @@ def _check_cluster_identity(views: Mapping[str, MembersResponse]) -> Iterator[Fi
     )
     yield Problem.ENDPOINTS_DIFFER.found(
         "the endpoints report different cluster IDs or member lists, or different processes with "
-        f"one member ID: {described}"
+        f"one member ID: {described}",
+        data_dir="DIR",
     )
 
 

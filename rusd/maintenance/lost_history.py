@@ -4,9 +4,12 @@ The archive extension finds and commits the proof (`rusd.extensions.archive.witn
 on it, so that members without that extension stop serving too.
 """
 
+from collections.abc import Iterator
+
+from rusd.diagnosis.findings import Finding
+from rusd.diagnosis.problems import Problem
 from rusd.node.replica import Replica
 from rusd.pb.archive_pb2 import Settings, Timeline
-from rusd.runtime.shell import quote_word
 from rusd.statemachine.archive import SETTINGS_ROW, TIMELINE_ROW, ArchiveRows
 
 
@@ -22,7 +25,16 @@ def describe_lost_history(rows: ArchiveRows, replica: Replica) -> str:
     ):
         return ""
     end = f", up to revision {lost.revision}" if lost.revision else ""
-    return (
-        f"the archive has changes that the members have lost{end}; `rusd archive restore"
-        f" {quote_word(lost.url)} --timeline {lost.timeline}` recovers them"
-    )
+    return f"the archive has changes that the members have lost{end}"
+
+
+def check_lost_history(
+    rows: ArchiveRows, replica: Replica, machine: str | None
+) -> Iterator[Finding]:
+    """Reports what the members have lost. `machine` is the result of `machine_dir`."""
+    if description := describe_lost_history(rows, replica):
+        lost = Timeline.FromString(rows.values[TIMELINE_ROW]).lost
+        message = f"it serves no clients: {description}"
+        yield Problem.LOST_HISTORY.found(
+            message, url=lost.url, timeline=lost.timeline, machine=machine
+        )

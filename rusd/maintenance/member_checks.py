@@ -20,6 +20,7 @@ from rusd.diagnosis.problems import Problem, machine_dir
 from rusd.maintenance.cluster_settings import ClusterSettings
 from rusd.maintenance.diagnostics import DiskReadingSource, FindingSource, IncompleteCheckError
 from rusd.maintenance.job import Job, MemberJob, Parts
+from rusd.maintenance.lost_history import check_lost_history
 from rusd.maintenance.revision_times import RevisionTimeIndex
 from rusd.maintenance.space_quota import NEAR_QUOTA_FRACTION, SpaceQuotaMonitor
 from rusd.mvcc.store.keyspace import Keyspace
@@ -59,8 +60,10 @@ class MemberChecks(MemberJob):
         membership = self._membership
         now = self._environment.time
         settings = self._settings
+        machine = machine_dir(config.pki_dir)
         return [
             partial(check_history, self._replica.raw, membership, self._data_dir),
+            partial(check_lost_history, self._applier.archive, self._replica, machine),
             DiskReadingSource(DoctorCheck.QUARANTINE, partial(check_quarantine, config)),
             DiskReadingSource(DoctorCheck.RESTART, partial(check_config_file, config)),
             partial(check_fsync_flag, config),
@@ -228,7 +231,8 @@ def check_bootstrap_flags(config: Config, membership: Membership) -> Iterator[Fi
     if membership.is_read_replica and not config.read_replica:
         yield Problem.READ_REPLICA_FLAG_MISSING.found(
             "it is a read replica, but its flags do not say so: if it were removed and joined "
-            "again, it could become a voter"
+            "again, it could become a voter",
+            machine=machine_dir(config.pki_dir),
         )
     others = [each for each in membership.members.values() if membership.local_id != each.ID]
     # With discovery, --initial-cluster is empty, so there are no peer URLs to check.

@@ -94,7 +94,7 @@ def condition_table(
             health=Health(f"LOST HISTORY: {errors.LOST_HISTORY.message}"),
             readyz=("data_corruption", errors.LOST_HISTORY.message),
             status=errors.LOST_HISTORY.message, alarm=AlarmEffect.CORRUPT, gauge=_BLOCKED_GAUGE,
-            finding=Problem.LOST_HISTORY.found("it serves no clients: {}"),
+            finding=DoctorCheck.HISTORY,
             transfer=None, ends_watches=errors.LOST_HISTORY, delays_ready_s=inf,
         ),
         # Before 1.31, kubeadm's liveness probe has `?exclude=NOSPACE`. That ignores a full disk
@@ -150,7 +150,7 @@ def condition_table(
             id="clock-delays-bump", probe=consensus.clock_problem,
             health=Health("CLOCK: {}"), readyz=None,
             status="rusd: {}", alarm=None, gauge=None,
-            finding=Problem.CLOCK_DELAYS_BUMP.found("cannot lead the restored cluster: {}"),
+            finding=consensus.clock_finding,
             transfer=None, ends_watches=None, delays_ready_s=0,
         ),
         Condition(

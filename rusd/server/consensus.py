@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from rusd.config import Config
-from rusd.diagnosis.problems import Problem
+from rusd.diagnosis.problems import Problem, machine_dir
 from rusd.maintenance.cluster_settings import ClusterSettings
 from rusd.membership.member_keys import KeyRecorder, trusted_keys
 from rusd.membership.publish import publish_member_attributes
@@ -90,6 +90,10 @@ class Consensus:
         request's error to its gRPC status. `on_failure` is called once if the member must stop.
         """
         self._config = config
+        self.clock_finding = Problem.CLOCK_DELAYS_BUMP.found(
+            "cannot lead the restored cluster: {}", machine=machine_dir(config.pki_dir)
+        )
+        """The finding while there is a `clock_problem`, for which `{}` stands."""
         self._storage = storage
         self.keys = keys
         self.on_keys_change: list[Callable[[], None]] = []
@@ -138,8 +142,7 @@ class Consensus:
 
     def _may_campaign(self) -> bool:
         if problem := self.clock_problem():
-            remedy = Problem.CLOCK_DELAYS_BUMP.found().remedy
-            self.throttle.condition("bump-clock", f"{problem}. {remedy}")
+            self.throttle.condition("bump-clock", f"{problem}. {self.clock_finding.remedy}")
         return not problem
 
     def _create_replica(

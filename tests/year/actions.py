@@ -50,7 +50,7 @@ def _place_flags(place):
     ]
 
 
-def _setup_flags(site):
+def setup_flags(site):
     return [f"--dir={site.directory}", f"--name={site.name}", *_place_flags(site.place)]
 
 
@@ -59,7 +59,7 @@ def _setup_flags(site):
 
 def init(year, site, *_):
     flags = [f"--{name}={value}" for name, value in year.model.init_settings.items()]
-    year.rusd(site, "init", *_setup_flags(site), *flags, must_work=not year.model.cluster_id)
+    year.rusd(site, "init", *setup_flags(site), *flags, must_work=not year.model.cluster_id)
     recoveries.take_recovery_key(year, site)
 
 
@@ -78,7 +78,7 @@ def join(year, site, *_, replaces=None):
         return
     flags = [f"--replace={replaces}", "--yes"] if replaces else []
     is_plain = is_fresh and not replaces and not site.directory.exists()
-    outcome = year.rusd(site, "join", token, *_setup_flags(site), *flags, must_work=is_plain)
+    outcome = year.rusd(site, "join", token, *setup_flags(site), *flags, must_work=is_plain)
     if model.tokens[token] not in (None, site):
         # On a machine that is listed already, the command needs no token to succeed.
         is_confirmed = outcome.ok and "it is unconfirmed" not in outcome.stdout

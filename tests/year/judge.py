@@ -198,7 +198,7 @@ class Year:
 
     def can_spare(self, site, *, or_is_last=False):
         """Returns whether a machine may lose its files now, without a permanent quorum loss."""
-        if self.model.damaged or not self._is_healthy():
+        if self.model.damaged or not self.is_healthy():
             return False
         if self.members == [site]:
             # A machine that has not learnt of its removal would be left without its cluster.
@@ -239,7 +239,7 @@ class Year:
 
     # Healing.
 
-    def _is_healthy(self):
+    def is_healthy(self):
         """Returns whether all listed members have a new write, and all due promotions are done."""
         request = rpc.MemberListRequest(linearizable=True)
         for site in sorted(self.sites, key=lambda each: each not in self.voters):
@@ -283,7 +283,7 @@ class Year:
         for number in range(_HEALING_ROUNDS):
             for site in self.sites:
                 self.boot(site)
-            is_healthy = self.wait_until(self._is_healthy)
+            is_healthy = self.wait_until(self.is_healthy)
             problems = self._problems(is_healthy=is_healthy)
             if is_healthy and not problems:
                 break

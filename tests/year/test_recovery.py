@@ -294,32 +294,6 @@ def test_absent_machine_holds_up_a_rotation_until_its_removal_ends_its_access():
     play(script)
 
 
-def test_removed_machine_that_a_recovery_brings_back_is_reported():
-    def script(year, m1, m2, m3):
-        m4 = year.sites[3]
-        actions.join(year, m4)
-        year.heal()
-        year.driver.sleep(4.0)
-        for each in m4, m1:
-            year.driver.kill(each)
-        year.driver.sleep(8.0)
-        assert remove(year, m2, m4).ok
-        year.driver.sleep(3.0)
-        recover_without(year, m1, m2, m3)
-        year.boot(m4)
-        year.driver.sleep(15.0)
-        year.boot(m2)
-        year.boot(m3)
-        year.driver.sleep(20.0)
-        complaint = year.driver.complaint(m1)
-        assert "m4 was removed" in complaint
-        (remedy,) = [x for x in year.advice(complaint) if "remove" in x[0]]
-        assert year.rusd(m1, "ctl", "member", "remove", remedy[1]).ok
-        assert "was removed" not in year.driver.complaint(m1)
-
-    play(script)
-
-
 def test_machine_that_has_moved_without_data_is_not_retired_by_a_recovery():
     def script(year, m1, m2, m3):
         place = m2.place

@@ -14,7 +14,7 @@ from google.protobuf.empty_pb2 import Empty
 from rusd.client import errors
 from rusd.client.errors import StatusError, is_transient
 from rusd.client.options import resolve_options
-from rusd.diagnosis.problems import Problem
+from rusd.diagnosis.problems import Problem, machine_dir
 from rusd.extensions.standby.context import STATUS_RPC
 from rusd.extensions.standby.controller import StandbyController
 from rusd.extensions.standby.errors import (
@@ -52,7 +52,6 @@ from rusd.statemachine.revision_bump import (
 
 DEFAULT_TIMEOUT_S: Final = 10.0
 """How long a promotion may plan to hold writes without --timeout."""
-_STOPPED_REMEDY: Final = Problem.STANDBY_STOPPED.found().remedy
 _MAX_ENDPOINTS: Final = 32
 _DEFERRED_LEASES_TIMEOUT_S: Final = 600.0
 _SOURCE_ELECTION_TIMEOUT_S: Final = CALL_TIMEOUT_S
@@ -245,13 +244,18 @@ class StandbyCommands:
                 has_quorum = False
         return self._context.state()
 
+    @property
+    def _stopped_remedy(self) -> str:
+        machine = machine_dir(self._context.config.pki_dir)
+        return Problem.STANDBY_STOPPED.found(machine=machine).remedy
+
     async def _check_promotion(self, state: pb.State) -> pb.PlanResponse:
         """Runs the pre-flight checks of a planned promotion, and returns its plan."""
         context = self._context
         monitor = self._monitor
         if state.phase == pb.STOPPED:
             raise StandbyError(
-                f"the standby has stopped following: {state.reason}. {_STOPPED_REMEDY}"
+                f"the standby has stopped following: {state.reason}. {self._stopped_remedy}"
             )
         if state.phase != pb.FOLLOWING:
             raise StandbyError("the standby is copying a new snapshot; see `rusd standby status`")
@@ -458,7 +462,7 @@ class StandbyCommands:
                 if state.phase == pb.STOPPED:
                     raise StandbyError(
                         f"revision {revision} is compacted, so the histories cannot be compared."
-                        f" {_STOPPED_REMEDY}"
+                        f" {self._stopped_remedy}"
                     ) from None
                 check_history(state, revision, source)
         await context.transition(

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from rusd.diagnosis.findings import Finding
-from rusd.diagnosis.problems import Problem
+from rusd.diagnosis.problems import Problem, machine_dir
 from rusd.extensions.standby.availability import Availability
 from rusd.extensions.standby.certificates import copy_certificates
 from rusd.extensions.standby.circuit_breaker import CircuitBreaker
@@ -412,7 +412,8 @@ class StandbyController:
             yield Problem.STANDBY_UNPROTECTED.found(message, advice=advice.capitalize())
         if state.phase == pb.STOPPED:
             message = f"the standby has stopped following: {state.reason}"
-            yield Problem.STANDBY_STOPPED.found(message)
+            machine = machine_dir(self.context.config.pki_dir)
+            yield Problem.STANDBY_STOPPED.found(message, machine=machine)
         elif state.must_fence:
             yield Problem.OLD_PRIMARY_UNFENCED.found(self.problem)
         elif text := self.problem:

@@ -1,19 +1,21 @@
 """Causes each finding, runs the commands that `rusd doctor` prints, and sees the finding end.
 
-The rows run in order on one cluster from `rusd init`, and on one from flags. A row leaves its
-cluster healthy, except for the last ones.
+The rows of each list run in order on one cluster from `rusd init`, and on one from flags. A row
+leaves its cluster healthy, except for the last ones. `tests/year/test_remedy_table.py` has the rows
+that need simulated machines.
 """
 
 import json
 import os
 import re
 import shutil
-from collections.abc import Callable
-from dataclasses import dataclass
+from contextlib import closing
+from pathlib import Path
 from unittest.mock import patch
 
 import pytest
 
+import rusd.extensions.pki
 from rusd.cli.ctl.global_flags import GlobalFlags
 from rusd.cli.ctl.session import CommandSession
 from rusd.cli.server import serve
@@ -21,33 +23,43 @@ from rusd.client.methods import ALARM
 from rusd.diagnosis.problems import Problem
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pki.authority import CertificateAuthority
+from tests.integration.upgrade.test_machines import extract_release
 from tests.support.cli_runner import invoke_cli
-from tests.support.cluster.setup import TIMEOUT_S, machines
-from tests.support.members import wait_for
+from tests.support.cluster.calls import call_member
+from tests.support.cluster.setup import TIMEOUT_S, login, machines
+from tests.support.members import running_member, rusd_command, wait_for
 from tests.support.programs import run_command
+from tests.support.proxy import FaultProxy
+from tests.support.remedies import BOTH, FLAGS, INIT, Row, follow_rows, nothing
+from tests.year import test_remedy_table as simulated
 
-INIT = ("init",)
-FLAGS = ("flags",)
-BOTH = INIT + FLAGS
 ODD_PREFIX = "-a b`$x/"
 
 
 class Deployment:
-    """Three members. The operator works on the machine of m1, and names the cluster with flags, so
-    a printed command that lacks them fails.
+    """One or three members. The operator works on the machine of m1, and names the cluster with
+    flags, so a printed command that lacks them fails.
     """
 
-    def __init__(self, kind, three):
+    def __init__(self, kind, members, **settings):
         self.kind = kind
-        self.machines = self.m1, self.m2, self.m3 = three
-        self.flags = []
+        self.machines = members
+        self.m1, self.m2, self.m3 = (*members, None, None)[:3]
+        self._settings = {name.replace("_", "-"): value for name, value in settings.items()}
         self._ids = {}
-        self._start_with_init() if kind == "init" else self._start_with_flags()
-        self.wait_until_healthy()
+        self.start_with_init() if kind == "init" else self._start_with_flags()
+        if "standby-of" not in self._settings:
+            self.wait_until_healthy()
 
-    def _start_with_init(self):
-        self.m1.init("--name=m1", "--max-txn-ops=150")
-        for each in self.m2, self.m3:
+    def start_with_init(self):
+        self.flags = []
+        flags = (f"--{name}={value}" for name, value in self._settings.items())
+        # A standby is not ready until it has a copy.
+        until = b"serving client traffic" if "standby-of" in self._settings else b"ready to serve"
+        self.m1.start(
+            "init", *self.m1.options, "--name=m1", "--max-txn-ops=150", *flags, until=until
+        )
+        for each in self.machines[1:]:
             each.join(self.rusd("invite").strip(), f"--name={each.home.name}")
         (context,) = json.loads(self.rusd("context", "list", "-w=json"))
         self.rusd("context", "use", "--none")
@@ -65,6 +77,7 @@ class Deployment:
                 "initial-cluster": peers,
                 **dict.fromkeys(("listen-client-urls", "advertise-client-urls"), each.url),
                 **dict.fromkeys(("listen-peer-urls", "initial-advertise-peer-urls"), each.peer_url),
+                **self._settings,
             }
             each.directory.mkdir()
             text = "".join(f"{name}: {value}\n" for name, value in settings.items())
@@ -84,27 +97,48 @@ class Deployment:
         assert not (must_work and result.exit_code), result.output
         return result.stdout
 
-    def diagnosis(self):
-        return json.loads(self.rusd("doctor", "-w=json", must_work=False))
+    def diagnosis(self, member=""):
+        flags = [f"--data-dir={getattr(self, member).directory / 'data'}"] if member else []
+        output = self.rusd("doctor", "-w=json", *flags, must_work=False)
+        return json.loads(output) if output else {"findings": []}
 
-    def find(self, problem):
-        return next((x for x in self.diagnosis()["findings"] if x["id"] == problem.id), None)
+    def wait(self, condition, what):
+        wait_for(condition, TIMEOUT_S, what, 0.3)
+
+    def run_printed(self, finding, words, code):
+        """Runs a command of the remedy in a new process, and confirms it if it asks."""
+        assert read_as_shell(finding["remedy"]) == finding["commands"]
+        match words:
+            case ["move", *_]:
+                self.m3.start(*words)
+            case ["join", *_]:
+                # The cluster cannot know the --dir and the ports of a machine that is down.
+                self.m3.start(*words, *self.m3.options)
+            case ["recover", *_]:
+                self.m1.start(*words, "--yes")
+            case ["reset", *_]:
+                self.m1.rusd(*words, "--yes")
+            case ["archive", "delete", *_]:
+                # Without --force, the timeline must have been idle for five minutes.
+                self.m1.rusd(*words, "--force", input="y\n")
+            case _:
+                return self.m1.rusd(*words, code=code, input="y\n").strip()
+        return ""
 
     def wait_until_healthy(self):
         def is_healthy():
             output = self.rusd("status", "-w=json", must_work=False)
             members = json.loads(output)["members"] if output else []
             self._ids = {each["name"]: each["id"] for each in members}
-            return len(members) == 3 and all(
+            return len(members) == len(self.machines) and all(
                 each["health"] in ("ok", "warning") and each["role"] != "learner"
                 for each in members
             )
 
-        wait_for(is_healthy, TIMEOUT_S, "three healthy voters", 0.3)
+        self.wait(is_healthy, "healthy voters")
 
-    @property
-    def m3_id(self):
-        return self._ids["m3"]
+    def id_of(self, machine):
+        return self._ids[machine.home.name]
 
     def restart_m3(self, change):
         self.m3.stop()
@@ -112,11 +146,15 @@ class Deployment:
         self.m3.restart()
 
 
+def read_as_shell(remedy):
+    """Returns the arguments of the commands in a remedy, as a shell reads them."""
+    texts = re.findall(r"`rusd ([^-][^`]*)`", remedy)
+    script = "for x; do printf '%s\\0' \"$x\"; done"
+    outputs = (run_command("sh", "-c", f"set -- {each}; {script}").stdout for each in texts)
+    return [each.split("\0")[:-1] for each in outputs]
+
+
 # The causes, and the steps of a remedy that are no command.
-
-
-def nothing(_):
-    pass
 
 
 def archive_url(d):
@@ -193,7 +231,7 @@ def wrong_url(d):
 
 
 def register_wrong_url(d):
-    d.rusd("ctl", "member", "update", d.m3_id, f"--peer-urls={wrong_url(d)}")
+    d.rusd("ctl", "member", "update", d.id_of(d.m3), f"--peer-urls={wrong_url(d)}")
 
 
 def other_url(d):
@@ -209,7 +247,9 @@ def listen_elsewhere(d):
 
 
 def raise_corrupt_alarm(d):
-    request = rpc.AlarmRequest(action="ACTIVATE", memberID=int(d.m3_id, 16), alarm=rpc.CORRUPT)
+    request = rpc.AlarmRequest(
+        action="ACTIVATE", memberID=int(d.id_of(d.m3), 16), alarm=rpc.CORRUPT
+    )
     context = d.flags[0].partition("=")[2] if d.kind == "init" else ""
     given = {"context": context} if context else {"endpoints": (d.m1.url,)}
     home = patch.dict(os.environ, {"XDG_CONFIG_HOME": str(d.m1.home / ".config")})
@@ -218,7 +258,7 @@ def raise_corrupt_alarm(d):
 
 
 def replace_data_of_m3(d):
-    old_id = d.m3_id
+    old_id = d.id_of(d.m3)
     d.m3.stop()
     (d.m3.directory / "data").rename(d.m3.home / "corrupt")
     d.m3.restart(until=b"")
@@ -268,20 +308,144 @@ def lose_quorum(d):
     d.m3.kill()
 
 
-@dataclass
-class Row:
-    problem: Problem
-    kinds: tuple[str, ...]
-    cause: Callable
-    commands: str
-    """The first words of the printed commands to run, in order and separated by commas."""
-    choices: Callable = lambda _: {}
-    """Returns the operator's value for each word in capitals."""
-    before: Callable = nothing
-    after: Callable = nothing
-    """The steps of the remedy that are no command."""
-    code: int = 0
-    heals: bool = True
+def force_new_cluster(machine):
+    file = machine.directory / "rusd.yaml"
+    text = file.read_text()
+    machine.stop()
+    (machine.directory / "data/member/FORCED").unlink(missing_ok=True)
+    file.write_text(f"{text}force-new-cluster: true\n")
+    machine.restart(until=b"forced a new cluster")
+    file.write_text(text)
+
+
+def split_off_m3(d):
+    if d.flags[0].startswith("--context"):
+        # Once it is alone, m3 rejects the keys of the other machines.
+        d.rusd("cert", "issue", "admin", "--role=root", f"--out={d.m1.home}")
+        endpoints = ",".join(each.url for each in d.machines)
+        d.flags = [f"--endpoints={endpoints}", *login(d.m1, "admin", d.m1)[1:]]
+    force_new_cluster(d.m3)
+
+
+def change_peer_address(machine):
+    file = machine.directory / "rusd.yaml"
+    old, machine.peer_url = machine.peer_url, machine.peer_url.replace("127.0.0.1", "127.0.0.2")
+    file.write_text(file.read_text().replace(old, machine.peer_url))
+
+
+def move_all_while_m3_is_down(d):
+    """Afterwards, neither m3 nor the others know where to reach the other side."""
+    d.m3.stop()
+    for each in d.m1, d.m2:
+        change_peer_address(each)
+        update = "ctl", "member", "update", d.id_of(each), f"--peer-urls={each.peer_url}"
+        d.wait(lambda update=update: d.rusd(*update, must_work=False), "the new peer URL")
+        each.stop()
+        each.restart()
+    change_peer_address(d.m3)
+    d.m3.restart(until=b"")
+
+
+def block_m2_and_lose_m3(d):
+    lose_quorum(d)
+    shutil.rmtree(d.m2.directory / "data")
+    d.m2.restart(until=b"")
+
+
+def continue_with_m1(d):
+    d.m2.kill()
+    force_new_cluster(d.m1)
+    d.flags = [f"--endpoints={d.m1.url}"]
+
+
+def wait_until_archived(d):
+    revision = json.loads(d.rusd("ctl", "put", "key", "", "-w=json"))["header"]["revision"]
+
+    def is_archived():
+        status = json.loads(d.rusd("archive", "status", "-w=json", must_work=False) or "{}")
+        return status.get("healthy") and (status["revision"] or 0) >= revision
+
+    d.wait(is_archived, "the archived write")
+
+
+def share_archive(d):
+    url = archive_url(d)
+    # The leader lists the timelines at least once per retention period.
+    d.rusd("config", "set", "archive-keep", "2s")
+    d.rusd("config", "set", "archive-url", url)
+    wait_until_archived(d)
+    with running_member(rusd_command(), d.m1.home / "other") as other:
+        call_member(other, rpc.PutRequest(key=b"key"), rpc.PutResponse)
+        words = ["config", "set", "archive-url", url, f"--endpoints={other.client_url}"]
+        assert not invoke_cli(serve, words).exit_code
+        d.wait(lambda: "has a new base" in other.log, "the other cluster's backup")
+
+
+def other_timeline(d):
+    own = json.loads(d.rusd("archive", "status", "-w=json"))["timeline"]
+    listed = json.loads(d.rusd("archive", "status", archive_url(d), "-w=json", must_work=False))
+    (name,) = {each["name"] for each in listed["timelines"]} - {own}
+    return {"URL": archive_url(d), "NAME": name}
+
+
+def roll_back_disk(d):
+    data = d.m1.directory / "data"
+    d.rusd("config", "set", "archive-keep", "1d")
+    d.m1.stop()
+    image = shutil.copytree(data, d.m1.home / "image")
+    d.m1.restart()
+    d.rusd("ctl", "put", "archived", "yes")
+    wait_until_archived(d)
+    d.m1.kill()
+    shutil.rmtree(data)
+    image.rename(data)
+    d.m1.restart(until=b"")
+
+
+def discard_data(d):
+    d.m1.kill()
+    shutil.rmtree(d.m1.directory / "data")
+
+
+def read_archived_key(d):
+    if d.kind == "flags":
+        d.m1.restart()
+    assert "yes" in d.rusd("ctl", "get", "archived")
+
+
+def replace_source(d):
+    d.wait(lambda: "following" in d.rusd("standby", "status", must_work=False), "the copy")
+    d.source.kill()
+    shutil.rmtree(d.source.data_dir)
+    d.source.start()
+
+
+def create_standby_again(d):
+    d.m1.kill()
+    d.start_with_init()
+
+
+def write_to_source(d):
+    call_member(d.source, rpc.PutRequest(key=b"key"), rpc.PutResponse)
+
+
+def upgrade(d):
+    if d.kind == "init":
+        d.rusd("cert", "issue", "shop", "--prefix=shop/", f"--out={d.m1.home}")
+    d.m1.stop()
+    d.m1.use_source(None)
+    d.m1.restart()
+
+
+def add_and_remove_machine(d):
+    d.spare.join(d.rusd("invite").strip(), "--name=spare")
+    d.spare.local("leave")
+
+
+def finish_rotation(d):
+    """Does what the first `rusd cert rotate-ca` has asked for."""
+    d.rusd("cert", "issue", "shop", f"--out={d.m1.home}")
+    d.rusd("cert", "rotate-ca", "--wait=1m")
 
 
 # fmt: off
@@ -331,113 +495,116 @@ ROWS = [
     Row(Problem.QUORUM_LOST, INIT, lose_quorum, "recover", heals=False),
     Row(Problem.MEMBER_NOT_RETURNED, INIT, nothing, "ctl member remove", heals=False),
 ]
+_RESOLVE = "conflict show, conflict resolve"
+CONFLICT_ROWS = [
+    Row(Problem.HISTORY_CONFLICT, BOTH, split_off_m3, _RESOLVE, member="m1"),
+    Row(Problem.ENDPOINTS_DIFFER, BOTH, split_off_m3, _RESOLVE,
+        lambda d: {"DIR": d.m1.directory / "data"}),
+    Row(Problem.LOG_DIVERGED, BOTH, split_off_m3, _RESOLVE, member="m3"),
+    Row(Problem.DISK_MISPLACED, FLAGS, move_all_while_m3_is_down, "ctl member update",
+        lambda d: {"URL": d.m3.peer_url}, member="m3", is_local=True),
+    Row(Problem.PEER_BLOCKED, FLAGS, block_m2_and_lose_m3, "", after=continue_with_m1,
+        member="m1", heals=False),
+]
+ARCHIVE_ROWS = [
+    Row(Problem.ARCHIVE_HAS_OTHER_TIMELINES, BOTH, share_archive, "archive delete", other_timeline),
+    Row(Problem.LOST_HISTORY, FLAGS, roll_back_disk, "archive restore",
+        lambda d: {"DIR": d.m1.directory / "data"}, before=discard_data, after=read_archived_key,
+        heals=False),
+    Row(Problem.LOST_HISTORY, INIT, roll_back_disk, "recover", after=read_archived_key),
+]
+STANDBY_ROWS = [
+    Row(Problem.STANDBY_COPYING, BOTH, nothing, "standby status",
+        after=lambda d: d.link.restore()),
+    Row(Problem.STANDBY_STOPPED, INIT, replace_source, "reset", before=write_to_source,
+        after=create_standby_again),
+    Row(Problem.STANDBY_STOPPED, BOTH, replace_source, "standby promote",
+        before=lambda d: d.source.kill()),
+    Row(Problem.OLD_PRIMARY_UNFENCED, BOTH, nothing, "standby abort"),
+]
+UPGRADE_ROWS = [
+    Row(Problem.UPGRADE_UNFINALIZED, BOTH, upgrade, "upgrade status, upgrade finalize"),
+    Row(Problem.NO_RECOVERY_KEY, INIT, nothing, "cert recovery-key", lambda _: {"FILE": "new.key"}),
+    Row(Problem.KEYS_UNRECORDED, INIT, add_and_remove_machine, "cert rotate-ca",
+        after=finish_rotation, code=1),
+]
 # fmt: on
 
-_ONE_KIND = "only a cluster of the other kind can have the problem"
-_CONFLICT = "it needs a cluster of its own, with conflicting histories or disks"
-_STANDBY = "it needs a second cluster, and `rusd init` makes no standby"
-_FAULTS = "it needs an exact sequence of faults"
-NOT_RUN = {
-    Problem.SETTINGS_DIFFER: _ONE_KIND,
-    Problem.LOCAL_BACKUP_FAILS: _ONE_KIND,
-    Problem.FLAG_IGNORED: _ONE_KIND,
-    Problem.ROTATION_UNFINISHED: _ONE_KIND,
-    Problem.CLIENT_CA_UNSHARED: _ONE_KIND,
-    Problem.ISSUED_CERTIFICATE_EXPIRES: "only two of its renewals have rows",
-    Problem.MEMBER_NOT_RETURNED: _ONE_KIND,
-    Problem.ENDPOINTS_DIFFER: _CONFLICT,
-    Problem.HISTORY_CONFLICT: _CONFLICT,
-    Problem.LOG_DIVERGED: _CONFLICT,
-    Problem.DISK_MISPLACED: _CONFLICT,
-    Problem.MEMBER_UNLISTED: _FAULTS,
-    Problem.MEMBER_UNSTARTED: f"for `invite` and `join`, {_FAULTS}",
-    Problem.PEER_BLOCKED: _FAULTS,
-    Problem.REMOVED_MEMBER_RETURNED: _FAULTS,
-    Problem.STANDBY_STOPPED: _STANDBY,
-    Problem.STANDBY_COPYING: _STANDBY,
-    Problem.OLD_PRIMARY_UNFENCED: _STANDBY,
-    Problem.UPGRADE_UNFINALIZED: "it needs two releases: see ../upgrade/test_doctor.py",
-    Problem.KEYS_UNRECORDED: "it needs certificates that version 0.4.0 has issued",
-    Problem.RECOVERY_KEY_LEFT_BEHIND: _ONE_KIND,
-    Problem.NO_RECOVERY_KEY: "it needs a cluster that version 0.4.0 has created",
-    Problem.CA_EXPIRES: "it needs clocks that are nine years ahead",
-    Problem.ARCHIVE_HAS_OTHER_TIMELINES: "it needs a second cluster on the same archive",
-}
-"""The problems with a command that no row runs on one kind of cluster, or on both, and why."""
+
+pytestmark = pytest.mark.timeout(600)
 
 
-def printed_commands(finding):
-    """Returns the arguments of the commands in a remedy, as a shell reads them."""
-    texts = re.findall(r"`rusd ([^`]+)`", finding["remedy"])
-    script = "for x; do printf '%s\\0' \"$x\"; done"
-    outputs = (run_command("sh", "-c", f"set -- {each}; {script}").stdout for each in texts)
-    commands = [each.split("\0")[:-1] for each in outputs]
-    assert commands == finding["commands"]
-    return commands
-
-
-def follow(d, row):
-    row.cause(d)
-    found = []
-
-    def is_printed():
-        found[:] = filter(None, [d.find(row.problem)])
-        return found and found[0]["commands"]
-
-    wait_for(is_printed, TIMEOUT_S, "the finding", 0.3)
-    commands = printed_commands(found[0])
-    row.before(d)
-    choices = {name: str(value) for name, value in row.choices(d).items()}
-    for start in map(str.split, row.commands.split(",")):
-        (words,) = (each for each in commands if each[: len(start)] == start)
-        words = [re.sub(r"\b[A-Z]+$", lambda x: choices.get(x[0], x[0]), each) for each in words]
-        if start == ["move"]:
-            d.m3.start(*words)
-        elif start == ["join"]:
-            # The cluster cannot know the --dir and the ports of a machine that is down.
-            d.m3.start(*words, *d.m3.options)
-        elif start == ["recover"]:
-            d.m1.start(*words, "--yes")
-        elif start == ["conflict", "resolve"]:
-            d.m1.rusd(*words, input="y\n")
-        else:
-            choices["TOKEN"] = d.m1.rusd(*words, code=row.code).strip()
-    row.after(d)
-
-    def has_ended():
-        diagnosis = d.diagnosis()
-        (check,) = (each for each in diagnosis["checks"] if each["id"] == found[0]["check"])
-        remains = any(each["id"] == row.problem.id for each in diagnosis["findings"])
-        return not remains and check["status"] != "unknown"
-
-    wait_for(has_ended, TIMEOUT_S, "the end of the finding", 0.3)
-    if row.heals:
-        d.wait_until_healthy()
-
-
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("kind", BOTH)
 def test_printed_commands_end_their_findings(tmp_path, kind):
     with machines(tmp_path, 3) as three:
-        deployment = Deployment(kind, three)
-        for row in (each for each in ROWS if kind in each.kinds):
-            try:
-                follow(deployment, row)
-            except Exception as error:
-                error.add_note(f"in the row of {row.problem.id}: {row.commands}")
-                raise
+        follow_rows(Deployment(kind, three), ROWS)
+
+
+@pytest.mark.parametrize("kind", BOTH)
+def test_printed_commands_end_conflicts(tmp_path, kind):
+    with machines(tmp_path, 3) as three:
+        follow_rows(Deployment(kind, three), CONFLICT_ROWS)
+
+
+@pytest.mark.parametrize("kind", BOTH)
+def test_printed_commands_end_the_findings_of_an_archive(tmp_path, kind):
+    with machines(tmp_path, 1) as one:
+        follow_rows(Deployment(kind, one), ARCHIVE_ROWS)
+
+
+@pytest.mark.parametrize("kind", BOTH)
+def test_printed_commands_end_the_findings_of_a_standby(tmp_path, kind):
+    with (
+        running_member(rusd_command(), tmp_path / "source") as source,
+        closing(FaultProxy("127.0.0.1", source.port)) as link,
+        machines(tmp_path, 1) as one,
+    ):
+        call_member(source, rpc.PutRequest(key=b"key"), rpc.PutResponse)
+        link.fail_at(b"Maintenance/Snapshot", link.hold_responses)
+        deployment = Deployment(kind, one, standby_of=link.url)
+        deployment.source, deployment.link = source, link
+        follow_rows(deployment, STANDBY_ROWS)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("kind", BOTH)
+def test_printed_commands_end_the_findings_of_an_upgrade(tmp_path, kind):
+    with machines(tmp_path, 2) as (m1, spare):
+        m1.use_source(extract_release(tmp_path))
+        deployment = Deployment(kind, [m1])
+        deployment.spare = spare
+        follow_rows(deployment, UPGRADE_ROWS)
+
+
+def possible_kinds():
+    """Returns the kinds of cluster that can have each problem, where those are not both."""
+    sources = (each.read_text() for each in Path(rusd.extensions.pki.__path__[0]).glob("*.py"))
+    of_pki = re.findall(r"Problem\.([A-Z_]+)", "".join(sources))
+    return {
+        **{Problem[name]: INIT for name in of_pki},
+        # A cluster from flags has neither local backups nor `rusd recover`.
+        Problem.LOCAL_BACKUP_FAILS: INIT,
+        Problem.MEMBER_NOT_RETURNED: INIT,
+        # Only a cluster from `rusd init` turns the flags of one member into the cluster's settings.
+        Problem.FLAG_IGNORED: INIT,
+        Problem.SETTINGS_DIFFER: FLAGS,
+    }
 
 
 @pytest.mark.quick
-def test_each_command_of_a_remedy_has_a_row_or_a_reason():
-    lacking = set()
+def test_each_command_of_a_remedy_has_a_row():
+    rows = ROWS + CONFLICT_ROWS + ARCHIVE_ROWS + STANDBY_ROWS + UPGRADE_ROWS
+    rows += simulated.ROWS + simulated.SINGLE_MACHINE_ROWS
+    renewals = "cert issue", "cert kubeadm", "cert console", "cert member", "context export"
+    kinds = possible_kinds()
+    lacking = []
     for problem in Problem:
         remedies = {"flags": problem.value.remedy}
         remedies["init"] = problem.value.machine_remedy or problem.value.remedy
-        for kind, remedy in remedies.items():
-            rows = [each for each in ROWS if each.problem is problem and kind in each.kinds]
-            starts = tuple(start for each in rows for start in each.commands.split(", "))
-            commands = re.findall(r"`rusd ([^-][^`]*)`", remedy)
-            if not all(each.startswith(starts) for each in commands):
-                lacking.add(problem)
-    assert lacking == NOT_RUN.keys()
+        for kind in kinds.get(problem, BOTH):
+            own = [each for each in rows if each.problem is problem and kind in each.kinds]
+            starts = tuple(" ".join(start) for each in own for start in each.starts)
+            for printed in re.findall(r"`rusd ([^-][^`]*)`", remedies[kind]):
+                commands = renewals if printed == "{renewal}" else [printed]
+                lacking += [(problem.id, kind, x) for x in commands if not x.startswith(starts)]
+    assert not lacking

@@ -22,14 +22,20 @@ from tests.support.members import wait_for
 _RELEASE_COMMIT = "99162b43"
 
 
-@pytest.mark.soak
-@pytest.mark.timeout(900)
-def test_cluster_from_init_of_the_previous_release_upgrades_under_load(tmp_path: Path) -> None:
-    release = tmp_path / "release"
+def extract_release(directory: Path) -> Path:
+    """Returns a new directory with the package `rusd` of the previous release."""
+    release = directory / "release"
     release.mkdir()
     command = ("git", "archive", _RELEASE_COMMIT, "rusd")
     archive = subprocess.check_output(command, cwd=Path(__file__).parents[3])
     subprocess.run(("tar", "-x", "-C", release), input=archive, check=True)
+    return release
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(900)
+def test_cluster_from_init_of_the_previous_release_upgrades_under_load(tmp_path: Path) -> None:
+    release = extract_release(tmp_path)
 
     def restart(machine: Machine, source: Path | None) -> None:
         machine.stop()

@@ -8,6 +8,7 @@ from rusd.api import errors
 from rusd.extensions.archive.codec import PLAINTEXT
 from rusd.extensions.archive.envelope import sign_and_serialize
 from rusd.extensions.archive.layout import segment_object_name
+from rusd.maintenance.diagnostics import run_checks
 from rusd.pb.archive_pb2 import Parent
 from rusd.pb.rpc_pb2 import RangeRequest
 from tests.sim.archive import ARCHIVE_URL
@@ -63,10 +64,10 @@ def test_rolled_back_members_serve_nothing_even_after_a_restart(
     member = roll_back(bed, size)
     objects = dict(bed.store.objects)
     assert start_all(bed) == [errors.LOST_HISTORY] * size
-    (finding,) = [x for x in member.opened.conditions.findings() if x.check == "history"]
+    (finding,) = [x for x in run_checks(member.opened.diagnostics)[0] if x.check == "history"]
     timeline = bed.segments()[-1].header.timeline
-    command = f"rusd archive restore {ARCHIVE_URL} --timeline {timeline}"
-    assert f"up to revision 3; `{command}`" in finding.message
+    assert finding.message.endswith("up to revision 3")
+    assert {ARCHIVE_URL, f"--timeline={timeline}"} < set(finding.commands[0])
     bed.sleep(10)
     assert bed.store.objects == objects
     bed.failing = "."
