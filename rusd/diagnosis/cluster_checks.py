@@ -5,6 +5,7 @@ A check passes only if all the data that it needs is present. Otherwise it is re
 """
 
 from collections.abc import Iterator
+from math import inf
 from typing import Final
 
 from rusd.diagnosis.archive_status import (
@@ -23,7 +24,14 @@ from rusd.diagnosis.findings import (
 from rusd.diagnosis.hashes import UNKNOWN_MEMBER_ID
 from rusd.diagnosis.problems import KEEP_DATA_ADVICE, Problem
 from rusd.diagnosis.standby_status import is_copy_incomplete, is_standby
-from rusd.diagnosis.views import NO_QUORUM_IDS, has_leader, responder_state, responding_members
+from rusd.diagnosis.views import (
+    NO_QUORUM_IDS,
+    apply_lag,
+    has_leader,
+    responder_state,
+    responding_members,
+    snapshot_age_s,
+)
 from rusd.pb.overview_pb2 import MembersResponse, MemberState
 from rusd.pb.rpc_pb2 import CORRUPT, NOSPACE, AlarmType
 from rusd.raft.quorum import quorum_size
@@ -63,10 +71,10 @@ def add_diagnosis(view: MembersResponse, *, has_read: bool = False) -> None:
     findings += _check_alarms(view, is_one_history=is_one_history, can_commit=can_commit)
     findings += _check_members(view, stopped, can_commit=can_commit)
     findings += _check_settings(view)
-    if now_ms := responder_state(view).report.time:
+    if responder_state(view).report.time:
         findings += _check_clocks(view)
         if DoctorCheck.BACKUP not in incomplete:
-            findings += _check_backup(view, now_ms / 1000)
+            findings += _check_backup(view)
     if view.next_step and DoctorCheck.UPGRADE not in incomplete:
         findings.append(_describe_upgrade(view, findings))
     view.ClearField("findings")
@@ -203,7 +211,6 @@ def _check_members(
     view: MembersResponse, stopped: set[int], *, can_commit: bool
 ) -> Iterator[Finding]:
     """Reports unavailable members, including the `_stopped_members`, and those that lag."""
-    commit = max((each.status.raftIndex for each in view.members), default=0)
     for each in view.members:
         member = each.member
         name = display_name(member)
@@ -213,7 +220,8 @@ def _check_members(
             how = f" at {', '.join(member.peerURLs)}"
             if member.isReadReplica:
                 message += "; it is a read replica, so the quorum is not affected"
-                how += " with --join and --read-replica"
+                how += " with --join and" if _machine(view) is None else " with"
+                how += " --read-replica"
             finding = problem.found(
                 message, name, id=f"{member.ID:x}", how=how, machine=_machine(view)
             )
@@ -222,7 +230,7 @@ def _check_members(
             yield Problem.MEMBER_STOPPED.found("does not serve clients", name)
         elif has_leader(view) and not each.status.leader:
             yield Problem.MEMBER_LEADERLESS.found("has no leader", name)
-        elif (lag := commit - each.status.raftAppliedIndex) > _MAX_APPLY_LAG_ENTRIES:
+        elif (lag := apply_lag(view, each)) > _MAX_APPLY_LAG_ENTRIES:
             yield Problem.MEMBER_LAGGING.found(f"lags by {lag} Raft entries", name)
 
 
@@ -291,20 +299,14 @@ def _describe_upgrade(view: MembersResponse, findings: list[Finding]) -> Finding
     return problem.found("an upgrade is in progress", step=view.next_step.removesuffix("."))
 
 
-def _check_backup(view: MembersResponse, now: float) -> Iterator[Finding]:
+def _check_backup(view: MembersResponse) -> Iterator[Finding]:
     if (archive := latest_archive_status(view)) is not None:
         if archive.failure:
             age = describe_recovery_point(recovery_point_age(archive))
             yield Problem.ARCHIVE_FAILS.found(f"archiving is failing: {archive.failure} ({age})")
-        return
-    # Ignore a backup time that is in its member's future. A wrong clock recorded it, so it says
-    # nothing about the backup's age.
-    reports = [each.report for each in view.members]
-    latest = max((x.last_backup for x in reports if x.last_backup <= x.time / 1000), default=0)
-    if latest >= now - _MAX_BACKUP_AGE_S:
-        return
-    if latest:
-        message = f"the last backup is {(now - latest) / 3600:.0f} hours old"
-    else:
-        message = "no backup of this cluster is known to have left its machines"
-    yield Problem.NO_BACKUP.found(message)
+    elif (age_s := snapshot_age_s(view)) == inf:
+        yield Problem.NO_BACKUP.found(
+            "no backup of this cluster is known to have left its machines"
+        )
+    elif age_s > _MAX_BACKUP_AGE_S:
+        yield Problem.NO_BACKUP.found(f"the last backup is {age_s / 3600:.0f} hours old")

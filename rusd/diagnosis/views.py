@@ -1,6 +1,7 @@
 """Reads the members' views of their cluster, which are responses of `Overview.Members`."""
 
 from collections.abc import Sequence
+from math import inf
 
 from rusd.pb.overview_pb2 import MembersResponse, MemberState
 from rusd.pb.rpc_pb2 import Member
@@ -42,3 +43,17 @@ def is_view_of(view: MembersResponse, member: Member) -> bool:
     another one, through a load balancer or as "localhost".
     """
     return responder_state(view).member.peerURLs == member.peerURLs
+
+
+def apply_lag(view: MembersResponse, state: MemberState) -> int:
+    """Returns how many committed log entries a responding member has yet to apply."""
+    commit = max(each.status.raftIndex for each in view.members)
+    return max(0, commit - state.status.raftAppliedIndex)
+
+
+def snapshot_age_s(view: MembersResponse) -> float:
+    """Returns the age of the newest saved snapshot, by its member's clock; inf without one."""
+    reports = [each.report for each in view.members]
+    ages = [each.time / 1000 - each.last_backup for each in reports if each.last_backup]
+    # A wrong clock has recorded a time in the future, which says nothing about the age.
+    return min((each for each in ages if each >= 0), default=inf)

@@ -43,7 +43,7 @@ from rusd.diagnosis.findings import DoctorCheck, Finding, by_urgency, display_na
 from rusd.diagnosis.local_report import REQUEST_FILE, RESPONSE_FILE, LocalReport
 from rusd.diagnosis.report import CheckOutcome, Diagnosis, diagnose
 from rusd.diagnosis.standby_status import is_copy_incomplete, latest_standby_status
-from rusd.diagnosis.views import is_view_of, most_complete_view, sees_quorum
+from rusd.diagnosis.views import apply_lag, is_view_of, most_complete_view, sees_quorum
 from rusd.pb.overview_pb2 import MembersRequest, MembersResponse
 from rusd.pb.rpc_pb2 import HashKVRequest, HashKVResponse, Member, StatusRequest
 from rusd.runtime.terminal import escape_unprintable
@@ -420,9 +420,8 @@ def _informational_notes(view: MembersResponse) -> Iterator[str]:
         yield "; ".join(f"{name.lower()}: {text}" for name, text in describe_status(standby))
     if (archive := latest_archive_status(view)) is not None and not archive.failure:
         yield f"archive {archive.url}: {describe_recovery_point(recovery_point_age(archive))}"
-    commit = max((each.status.raftIndex for each in view.members), default=0)
     if replicas := [
-        f"{display_name(each.member)} ({commit - each.status.raftAppliedIndex} entries behind)"
+        f"{display_name(each.member)} ({apply_lag(view, each)} entries behind)"
         for each in view.members
         if each.member.isReadReplica and each.HasField("status")
     ]:

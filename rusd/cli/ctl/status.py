@@ -14,7 +14,13 @@ from rusd.cli.ctl.views import with_diagnosis
 from rusd.cli.table import TextTable, format_size
 from rusd.client.standby_methods import MEMBERS_METHOD
 from rusd.diagnosis.archive_status import latest_archive_status, recovery_point_age
-from rusd.diagnosis.views import most_complete_view, responder_state, sees_quorum
+from rusd.diagnosis.views import (
+    apply_lag,
+    most_complete_view,
+    responder_state,
+    sees_quorum,
+    snapshot_age_s,
+)
 from rusd.pb.overview_pb2 import MembersRequest, MembersResponse, MemberState
 from rusd.runtime.time_format import format_time_span, format_utc_time
 
@@ -54,7 +60,10 @@ def status(session: CommandSession, args: tuple[str, ...]) -> None:
     members = sorted(
         (_member_status(each, view) for each in view.members), key=lambda each: each.name
     )
-    backup_age_s = _backup_age_s(view)
+    archive = latest_archive_status(view)
+    backup_age_s = min(
+        snapshot_age_s(view), inf if archive is None else recovery_point_age(archive)
+    )
     if session.printer.name == "json":
         summary = {
             "context": session.settings.context or None,
@@ -104,26 +113,14 @@ def _member_status(state: MemberState, view: MembersResponse) -> _MemberStatus:
     identity = state.member.name, f"{state.member.ID:x}", _role(state), state.health
     if not state.HasField("status"):
         return _MemberStatus(*identity)
-    commit = max(each.status.raftIndex for each in view.members)
     expiry = state.report.certificate_expiry
     return _MemberStatus(
         *identity,
         version=state.rusd_version,
-        lag=max(0, commit - state.status.raftAppliedIndex),
+        lag=apply_lag(view, state),
         size=state.status.dbSize,
         certificate_expires=format_utc_time(expiry) if expiry else None,
     )
-
-
-def _backup_age_s(view: MembersResponse) -> float:
-    """Returns the age of the cluster's newest snapshot or archived point, or inf without one. Each
-    age is by the clock of the member that reports it.
-    """
-    reports = [each.report for each in view.members]
-    ages = [each.time / 1000 - each.last_backup for each in reports if each.last_backup]
-    if (archive := latest_archive_status(view)) is not None:
-        ages.append(recovery_point_age(archive))
-    return min((each for each in ages if each >= 0), default=inf)
 
 
 def _row(member: _MemberStatus, backup: str) -> tuple[str, ...]:

@@ -327,7 +327,8 @@ def test_alarm_findings_name_the_member_and_suit_the_state_of_the_cluster() -> N
 def test_clock_and_backup_checks_tolerate_one_second_and_one_day() -> None:
     view = cluster_view()
     for each in view.members:
-        each.report.last_backup = NOW - 24 * 3600
+        each.report.last_backup = 0
+    view.members[0].report.last_backup = NOW - 24 * 3600
     view.members[1].report.time -= 1000
     assert messages(view) == []
     view.members[0].report.time += 1
