@@ -300,7 +300,7 @@ replace_members() {
     step "m4 replaces m3"
     stop_member 3 KILL
     within 60 api_writes
-    set_up_member 4 "$(documented 'replace m3' docs/operations/deployment.md)"
+    set_up_member 4 "$(documented 'replace m3' docs/operations/machines.md)"
     ETCDCTL_ENDPOINTS=${ETCDCTL_ENDPOINTS/10.0.0.13/10.0.0.14}
     within 180 has_voters 3 etcdctl member list
     process=$(api_server_process)
