@@ -78,7 +78,7 @@ def two_collectors() -> Iterator[list[SpanCollector]]:
         span_collector = SpanCollector()
         server = grpc.server(futures.ThreadPoolExecutor(2))
         # OpenTelemetry's generated gRPC code has no annotations.
-        add_TraceServiceServicer_to_server(span_collector, server)  # type: ignore[no-untyped-call]
+        add_TraceServiceServicer_to_server(span_collector, server)
         span_collector.port = server.add_insecure_port("127.0.0.1:0")
         server.start()
         servers.append(server)

@@ -230,7 +230,7 @@ class CallGenerator:
             return self._make_call(
                 "/etcdserverpb.Maintenance/Alarm",
                 # protobuf accepts any integer for an enum, although its stubs do not.
-                AlarmRequest(action="DEACTIVATE", memberID=member, alarm=alarm),  # type: ignore[arg-type]
+                AlarmRequest(action="DEACTIVATE", memberID=member, alarm=alarm),
                 "root",
             )
         if pool.quotas and random.random() < 0.02:

@@ -127,7 +127,7 @@ def _watch_result(stream: WatchRecorder, requests: Sequence[Message]) -> str:
     """
     sentinel = rpc.WatchCreateRequest(key=b"mark", watch_id=_SENTINEL_WATCH_ID)
     for request in (*requests, rpc.WatchRequest(create_request=sentinel)):
-        stream.send(request)  # type: ignore[arg-type]  # a Watch call has only WatchRequests
+        stream.send(request)
     stream.wait(
         lambda: (
             bool(stream.errors)

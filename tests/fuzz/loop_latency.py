@@ -85,7 +85,7 @@ class _TimedLoop(asyncio.SelectorEventLoop):
     def _run_once(self) -> None:
         start = time.thread_time()
         # asyncio's stubs omit this private method, which runs one iteration.
-        super()._run_once()  # type: ignore[misc]
+        super()._run_once()
         self.longest_iteration_s = max(self.longest_iteration_s, time.thread_time() - start)
 
 

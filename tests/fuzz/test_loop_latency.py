@@ -62,7 +62,7 @@ def test_large_message_does_not_stall_loop(tmp_path: Path, has_auth: bool) -> No
     """The message has as many elements as fit, and comes from an unauthenticated client."""
     with measured_server(tmp_path / "member") as probe:
         if has_auth:
-            probe.run_on_loop(AuthUsers(probe.member).set_up())  # type: ignore[arg-type]
+            probe.run_on_loop(AuthUsers(probe.member).set_up())
         bursts = large_message_bursts([*METHODS.values()])
         assert not slow_bursts(bursts, probe.measure_chunks)
 
@@ -132,7 +132,7 @@ def _add_learner(probe: LoopLatencyProbe) -> tuple[int, int, int]:
 def test_unauthorized_calls_do_not_stall_loop(tmp_path: Path) -> None:
     """Covers calls without a token, and with the token of a user who has no permissions."""
     with measured_server(tmp_path / "member") as probe:
-        probe.run_on_loop(AuthUsers(probe.member).set_up())  # type: ignore[arg-type]
+        probe.run_on_loop(AuthUsers(probe.member).set_up())
         token = probe.run_on_loop(_unprivileged_token(probe))
         streams = [method for method in METHODS.values() if method.streams_requests]
         bursts = chain(grpc_bursts(streams), grpc_bursts(streams, token))

@@ -213,7 +213,7 @@ class Machine:
         for fiber in self._fibers:
             fiber.throw()
         for task in asyncio.all_tasks(self.loop):
-            task._log_destroy_pending = False  # type: ignore[attr-defined]
+            task._log_destroy_pending = False
             self.world.killed_tasks.append(task)
 
     # Threads.
@@ -521,8 +521,6 @@ class _SimulatedLoop(asyncio.BaseEventLoop):
     def is_running(self) -> bool:
         return self._machine.is_loop_running
 
-    def run_in_executor(  # type: ignore[override]
-        self, executor: Any, func: Callable[..., Any], *args: Any
-    ) -> Any:
+    def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> Any:
         """Runs a function on the machine's simulated threads."""
         return super().run_in_executor(executor or self._threads, func, *args)

@@ -391,7 +391,7 @@ class SimulatedMember:
                 member.consensus.snapshot_receiver.on_swap.append(lambda _: shrink_cache())
             services = Services(member, config, log)
             hasher = services.password_hasher
-            hasher._submit = _run_bcrypt  # type: ignore[method-assign, assignment]
+            hasher._submit = _run_bcrypt
             self.server = in_process_server(services, log)
             self._health_routes = services.health_checks.routes()
             for callback in self.on_open:

@@ -74,7 +74,7 @@ class _TracedCluster(SimulatedCluster):
         self._max_steps = _STEPS
         self._heals_at = self.schedule.seconds
         self._send_once = self.network.send
-        self.network.send = self._send_and_replay  # type: ignore[method-assign]
+        self.network.send = self._send_and_replay
 
     def record(self) -> Trace:
         steps = self._recorded.steps

@@ -24,8 +24,8 @@ def pytest_configure() -> None:
     """Fails the run if rusd is not compiled, and checks the patches of pytest and of `mock`."""
     if not is_compiled():
         raise pytest.UsageError("the imported rusd is not compiled; run `make slow ONLY=compiled`")
-    pytest.MonkeyPatch.setattr = _checked_setattr  # type: ignore[method-assign]
-    mock._patch.__enter__ = _checked_enter  # type: ignore[method-assign]
+    pytest.MonkeyPatch.setattr = _checked_setattr
+    mock._patch.__enter__ = _checked_enter
 
 
 def _checked_setattr(self: pytest.MonkeyPatch, target: Any, *more: Any, **options: Any) -> None:

@@ -162,7 +162,7 @@ def test_async_fixture_connects_to_a_shared_server_with_the_flags_of_the_marker(
 
 def test_option_of_another_client_library_is_rejected_with_an_example() -> None:
     with pytest.raises(TypeError, match=r'option host, port; .* Client\(\["127.0.0.1:2379"\]\)'):
-        Client(host="127.0.0.1", port=2379)  # type: ignore[call-arg]
+        Client(host="127.0.0.1", port=2379)
 
 
 def test_traceback_of_a_refused_connection_omits_the_clients_frames() -> None:

@@ -28,7 +28,7 @@ def secure_member(
     member = Member(command, directory, FAST_FLAGS, certificates=certificates)
     try:
         member.start()
-        with Client(member.client_url, timeout=WAIT_S, **_tls_options(member)) as db:  # type: ignore[arg-type]
+        with Client(member.client_url, timeout=WAIT_S, **_tls_options(member)) as db:
             db.auth.add_user("root", "secret")
             db.auth.grant_role("root", "root")
             db.auth.enable()

@@ -140,7 +140,7 @@ def test_update_repeats_after_a_conflict_and_keeps_the_lease(db: Client, member:
 def test_update_keeps_the_key_if_its_function_returns_nothing(db: Client) -> None:
     db.put("n", "1")
     with pytest.raises(TypeError, match="returned None"):
-        db.update("n", lambda _: None)  # type: ignore[arg-type, return-value]  # on purpose
+        db.update("n", lambda _: None)
     assert value_of(db, "n") == b"1"
 
 
@@ -272,11 +272,11 @@ def test_put_with_a_ttl_attaches_a_new_lease(db: Client) -> None:
 
 def test_common_mistakes_name_the_right_spelling(db: Client) -> None:
     with pytest.raises(TypeError, match="get_prefix"):
-        db.get("k", prefix=True)  # type: ignore[arg-type]
+        db.get("k", prefix=True)
     with pytest.raises(ValueError, match="use one of ==, !="):
-        db.txn([Compare("k", "value", "=", "v")])  # type: ignore[arg-type]
+        db.txn([Compare("k", "value", "=", "v")])
     with pytest.raises(ValueError, match="use one of value, version"):
-        db.txn([Compare("k", "mod", "==", 1)])  # type: ignore[arg-type]
+        db.txn([Compare("k", "mod", "==", 1)])
 
 
 def test_update_many_backs_off_and_repeats_if_a_key_that_it_only_read_changes(

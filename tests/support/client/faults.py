@@ -202,7 +202,7 @@ class _ClientWorker:
             await load(follower, timeout)
             self.counts["listings"] += 1
 
-        RangeFollower.load = counted  # type: ignore[method-assign, assignment]
+        RangeFollower.load = counted
         with self.db.cache("", timeout=_TIMEOUT_S) as cache:
             final = self.directory / "final"
             wait_for(final.exists, float("inf"), "the final revision")

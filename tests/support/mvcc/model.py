@@ -210,7 +210,7 @@ class KeyspaceModel:
                 Compare.VALUE: (kv.value, compare.value),
                 Compare.LEASE: (kv.lease, compare.lease),
             }[compare.target]
-            sign = (left > right) - (left < right)  # type: ignore[operator]
+            sign = (left > right) - (left < right)
             if {
                 Compare.EQUAL: sign != 0,
                 Compare.GREATER: sign <= 0,

@@ -80,7 +80,7 @@ any_ranges = st.one_of(
 
 
 def _compare(target: int, number: int, value: bytes) -> Compare:
-    compare = Compare(target=target)  # type: ignore[arg-type]
+    compare = Compare(target=target)
     if target == Compare.VALUE:
         compare.value = value
     elif target == Compare.LEASE:
@@ -97,7 +97,7 @@ def _compare(target: int, number: int, value: bytes) -> Compare:
 @st.composite
 def compares(draw: st.DrawFn) -> Compare:
     compare = _compare(draw(st.integers(0, 4)), draw(st.integers(0, 20)), draw(values))
-    compare.result = draw(st.integers(0, 3))  # type: ignore[assignment]
+    compare.result = draw(st.integers(0, 3))
     compare.key = draw(keys)
     compare.range_end = draw(st.one_of(st.just(b""), range_ends))
     return compare

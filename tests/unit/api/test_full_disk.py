@@ -79,7 +79,7 @@ async def test_full_disk_is_reported_everywhere_until_space_is_freed(
         assert observer.gauge.read() == 0
 
         sync = member.wal.sync
-        member.wal.sync = cast(Any, sync_on_full_disk)  # type: ignore[method-assign]
+        member.wal.sync = cast(Any, sync_on_full_disk)
         waiting = asyncio.create_task(service.put(b"k"))
         await until(lambda: replica.disk_full_error is not None, "the WAL waits for disk space")
         assert await observer.codes() == [503, 503, 200, 200, 503, 200]
@@ -100,7 +100,7 @@ async def test_full_disk_is_reported_everywhere_until_space_is_freed(
         assert NOSPACE not in member.applier.alarms, "the alarm is local to this member"
         assert errors.DISK_FULL.message.startswith(errors.NO_SPACE.message)
 
-        member.wal.sync = sync  # type: ignore[method-assign]
+        member.wal.sync = sync
         await waiting
         await until(lambda: replica.disk_full_error is None, "the WAL resumes")
         assert member.keyspace.revision == 3

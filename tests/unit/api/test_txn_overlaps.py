@@ -79,7 +79,7 @@ def test_overlaps_are_those_of_a_comparison_of_all_pairs() -> None:
 def test_each_write_is_indexed_a_few_times(monkeypatch: pytest.MonkeyPatch, shape: str) -> None:
     steps = 0
 
-    class CountingList(SortedList):  # type: ignore[type-arg]
+    class CountingList(SortedList):
         def bisect_right(self, value: bytes) -> int:
             nonlocal steps
             steps += 1

@@ -62,7 +62,7 @@ def test_yaml_output_decodes_values(capsys: pytest.CaptureFixture[str]) -> None:
 def resolved_flags(monkeypatch: pytest.MonkeyPatch, *args: str) -> GlobalFlags:
     """Runs a command line, and returns the global flags that it resolved."""
     seen: list[GlobalFlags] = []
-    made = GlobalFlags.from_command_line.__func__  # type: ignore[attr-defined]
+    made = GlobalFlags.from_command_line.__func__
 
     def of(cls: type[GlobalFlags], line: Mapping[str, Any]) -> GlobalFlags:
         seen.append(made(cls, line))

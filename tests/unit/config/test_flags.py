@@ -48,7 +48,7 @@ def test_empty_urls_and_an_empty_data_directory_are_the_defaults() -> None:
 
 def test_config_is_immutable() -> None:
     with pytest.raises(AttributeError):
-        load_config().name = "other"  # type: ignore[misc]
+        load_config().name = "other"
 
 
 def test_ignored_flags_are_accepted_and_listed() -> None:

@@ -43,7 +43,7 @@ async def alarms_after_polls(member: RunningMember) -> set[tuple[int, int]]:
 
 async def activate_alarm(member: RunningMember, member_id: int, alarm: int) -> None:
     """Raises an alarm as a client does."""
-    request = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=member_id, alarm=alarm)  # type: ignore[arg-type]
+    request = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=member_id, alarm=alarm)
     await member.request(request)
 
 

@@ -235,7 +235,7 @@ async def test_local_apply_error_stops_member(tmp_path: Path) -> None:
         raise MemoryError
 
     async with running(tmp_path) as member:
-        member.applier.handlers[RequestKind.PUT] = fail  # type: ignore[assignment]
+        member.applier.handlers[RequestKind.PUT] = fail
         caller = ResponseRecorder()
         member.put(caller, 1)
         with pytest.raises(MemoryError):

@@ -111,7 +111,7 @@ async def test_jobs_wait_for_disk_space_and_complete_in_order(
         notifications: list[WalDiskFullError | None] = []
         log.writer._on_disk_full = notifications.append
         sync = log.wal.sync
-        log.wal.sync = cast(Any, sync_on_full_disk)  # type: ignore[method-assign]
+        log.wal.sync = cast(Any, sync_on_full_disk)
         log.append()
         log.append()
         ran = threading.Event()
@@ -120,7 +120,7 @@ async def test_jobs_wait_for_disk_space_and_complete_in_order(
         await until(lambda: len(notifications) == 1, "why it waits")
         assert isinstance(notifications[0], WalDiskFullError)
         assert log.done == [1]
-        log.wal.sync = sync  # type: ignore[method-assign]
+        log.wal.sync = sync
         await until(lambda: log.done == [1, 2, 3, 4], "all of it")
         assert notifications[1:] == [None]
         assert log.failures == []
@@ -132,7 +132,7 @@ async def test_jobs_wait_for_disk_space_and_complete_in_order(
 @pytest.mark.interpreted
 async def test_close_on_full_disk_reports_failure(tmp_path: Path) -> None:
     async with opened(tmp_path) as log:
-        log.wal.sync = cast(Any, sync_on_full_disk)  # type: ignore[method-assign]
+        log.wal.sync = cast(Any, sync_on_full_disk)
         log.append()
     await until(lambda: len(log.failures) == 1, "the failure")
     assert isinstance(log.failures[0], WalDiskFullError)

@@ -84,7 +84,7 @@ async def test_periodic_tasks_share_wake_ups_and_keep_their_rates() -> None:
     tasks = []
     for interval_s, calls in times.items():
         await asyncio.sleep(0.03)
-        tasks.append(PeriodicTask(interval_s, lambda calls=calls: calls.append(loop.time())))  # type: ignore[misc]
+        tasks.append(PeriodicTask(interval_s, lambda calls=calls: calls.append(loop.time())))
         tasks[-1].start()
     await asyncio.sleep(10)
     for task in tasks:

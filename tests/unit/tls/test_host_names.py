@@ -16,7 +16,7 @@ Dial = Callable[[CertificateDirectory, str, int], Awaitable[None]]
 
 
 class _Greeter(asyncio.Protocol):
-    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+    def connection_made(self, transport: asyncio.Transport) -> None:
         transport.write(b"secret")
         transport.close()
 

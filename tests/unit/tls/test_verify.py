@@ -72,7 +72,7 @@ def test_dns_name_does_not_match_ip_address(authority: CertificateAuthority) -> 
         .not_valid_before(issued.not_valid_before_utc)
         .not_valid_after(issued.not_valid_after_utc)
         .add_extension(named, critical=False)
-        .sign(key, issued.signature_hash_algorithm)  # type: ignore[arg-type]
+        .sign(key, issued.signature_hash_algorithm)
     )
     assert not matches_host(certificate, "127.0.0.1")
 

@@ -106,7 +106,7 @@ def test_timeout_check_is_skipped_after_blocked_loop() -> None:
     def run_checks() -> list[int]:
         server = running.server
         silent = Silent()
-        server._connections = {silent}  # type: ignore[arg-type]
+        server._connections = {silent}
         server._last_check_at = time.monotonic() - 60.0
         seen = []
         for _ in range(2):

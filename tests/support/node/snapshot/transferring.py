@@ -114,7 +114,7 @@ async def snapshot_peer(
         assert other is not None
         return await asyncio.open_connection("127.0.0.1", other.port, limit=1 << 20)
 
-    opened = SnapshotPeer(directory, engine, wal, applier, None, None, clock)  # type: ignore[arg-type]
+    opened = SnapshotPeer(directory, engine, wal, applier, None, None, clock)
     opened.sender = SnapshotSender(
         keyspace=applier.keyspace,
         engine=engine,

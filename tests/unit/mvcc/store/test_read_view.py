@@ -185,7 +185,7 @@ def test_limited_range_in_a_transaction_visits_few_keys(
     visited: list[bytes] = []
 
     def irange(*bounds: bytes, **options: object) -> Iterator[bytes]:
-        for key in type(state.keys).irange(state.keys, *bounds, **options):  # type: ignore[arg-type]
+        for key in type(state.keys).irange(state.keys, *bounds, **options):
             visited.append(key)
             yield key
 

@@ -24,7 +24,7 @@ STRICT_LIMITS = ServerLimits(control_frame_burst=50, control_frames_per_second=0
 
 
 @pytest.fixture(scope="module")
-def strict() -> "RunningServer":  # type: ignore[misc]
+def strict() -> "RunningServer":
     """A server with a low limit on control frames."""
     with serving(STRICT_LIMITS) as running:
         yield running
