@@ -21,6 +21,7 @@ FILTERS: Final = {
 }  # fmt: skip
 """The variables that can leave out a part of a job. A run with any of them is filtered."""
 _PAGE: Final = "docs/testing.md"
+_PRODUCT_DIR: Final = "rusd/"
 _RESULTS: Final = "tests/support/long-checks.json"
 _NO_RUN_CELLS: Final = "**no recorded run** | | |"
 _SUMMARY: Final = re.compile(r"(?<=<!-- summary -->).*?(?=<!-- /summary -->)", re.DOTALL)
@@ -42,6 +43,17 @@ class JobResult:
     machine: str
     build: str
     """Whether rusd ran "compiled" or "interpreted"."""
+    product_commit: str = ""
+    """The last commit up to `commit` that changed rusd/; empty if git does not know `commit`. Runs
+    with the same one have tested the same code, unless they have modified it.
+    """
+    product_time: int = 0
+    """When `product_commit` was committed, in Unix seconds."""
+
+    def ran_on(self, product_commit: str) -> bool:
+        """Returns whether the run has tested exactly the code that this commit has in rusd/."""
+        is_modified = any(each.startswith(_PRODUCT_DIR) for each in self.modified_files)
+        return self.product_commit == product_commit and not is_modified
 
     @property
     def filters(self) -> set[str]:
@@ -92,7 +104,8 @@ class ResultsPage:
                 elif not new.passed:
                     runs.setdefault(name, []).append(new)
             merged = {
-                name: list(map(asdict, runs[name])) for name in runs.keys() & self.descriptions
+                name: [asdict(self._with_product_commit(run)) for run in runs[name]]
+                for name in runs.keys() & self.descriptions
             }
             (self.root / _RESULTS).write_text(json.dumps(merged, indent=1, sort_keys=True) + "\n")
             (self.root / _PAGE).write_text(self.render())
@@ -121,21 +134,43 @@ class ResultsPage:
             jobs.setdefault(job_of(name), {})[name] = results.get(name, [])
         return jobs
 
+    def _with_product_commit(self, run: JobResult) -> JobResult:
+        if run.product_commit or not run.commit:
+            return run
+        options = "-1", "--ignore-missing", "--abbrev=8", "--format=%h%n%ct"
+        found = self._git("log", *options, run.commit, "--", _PRODUCT_DIR)
+        return replace(run, product_commit=found[0], product_time=int(found[1])) if found else run
+
     def _summary(self) -> str:
+        """Counts the passes on the newest code that any job has run on. Counting those on HEAD
+        would make each commit outdate the page.
+        """
         jobs = self._runs_by_job()
+        recorded = [run for parts in jobs.values() for runs in parts.values() for run in runs]
+        _, newest = max(
+            ((run.product_time, run.product_commit) for run in recorded), default=(0, "")
+        )
         failed = []
         incomplete = []
-        dates = []
+        outdated = []
+        passed = []
         for job, parts in jobs.items():
             if not all(run.passed for runs in parts.values() for run in runs):
                 failed.append(job)
             elif not all(map(_has_passed_whole, parts.values())):
                 incomplete.append(job)
+            elif not all(runs[0].ran_on(newest) for runs in parts.values()):
+                outdated.append(job)
             else:
-                dates.append(min(runs[0].date for runs in parts.values()))
-        status = f"{len(dates)} of {len(jobs)} long jobs have passed whole"
-        status += f", the oldest on {min(dates)}." if dates else "."
-        for label, names in ("Failed", failed), ("Incomplete", incomplete):
+                passed.append(job)
+        status = f"{len(passed)} of {len(jobs)} long jobs have passed whole"
+        status += f" on the code of commit {newest}." if newest else "."
+        for label, names in (
+            ("Passed", passed),
+            ("Failed", failed),
+            ("Incomplete", incomplete),
+            ("Passed only on other code", outdated),
+        ):
             if names:
                 status += f" {label}: {_format_code(names)}."
         return status

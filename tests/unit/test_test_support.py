@@ -153,7 +153,7 @@ def test_summary_counts_only_jobs_whose_runs_have_all_passed_whole(tmp_path: Pat
     run_jobs({"b/1": _job("true")}, require_all=True, page=page)
     for settings, program, shown in (
         ("MINUTES=1.8", "true", r"0 of 2 .* whole\. Incomplete: `a`, `b`\."),
-        ("MINUTES=2", "true", r"1 of 2 .* whole, the oldest on \S+ Incomplete: `b`\."),
+        ("MINUTES=2", "true", r"1 of 2 .* whole\. Passed: `a`\. Incomplete: `b`\."),
         ("MINUTES=1.8", "false", r"0 of 2 .* whole\. Failed: `a`\. Incomplete: `b`\."),
     ):
         _run_with(settings, program, page)
@@ -194,6 +194,26 @@ def test_job_result_names_the_files_that_differ_from_its_commit() -> None:
         assert f"| {commit} |" in page.table()
         (run,) = json.loads(Path("tests/support/long-checks.json").read_text())["a"]
         assert run["modified_files"] == modified
+
+
+@pytest.mark.slow
+def test_summary_counts_a_job_only_for_the_code_on_which_it_ran() -> None:
+    git = f"{require_program('git')} -c user.name=test -c user.email= -c commit.gpgsign=false"
+    subprocess.run(f"{git} init && mkdir rusd", shell=True, check=True)
+    page = _new_page(Path.cwd(), dict.fromkeys("ab", ""))
+    for day, (changed, job, program, shown) in enumerate(
+        (
+            ("rusd/code", "a", "true", "Passed: `a`. Incomplete: `b`."),
+            ("README.md", "b", "true", "Passed: `a`, `b`."),
+            ("rusd/code", "b", "true", "Passed: `b`. Passed only on other code: `a`."),
+            ("README.md", "a", "touch rusd/new", "Passed: `b`. Passed only on other code: `a`."),
+        ),
+        start=1,
+    ):
+        commit = f"GIT_COMMITTER_DATE=2027-01-0{day}T12:00 {git} commit --quiet --message=test"
+        subprocess.run(f"echo >> {changed} && {git} add . && {commit}", shell=True, check=True)
+        run_jobs({job: _job(program)}, require_all=True, page=page)
+        assert f". {shown}\n" in page.render()
 
 
 def test_macos_emulation_leaves_the_standard_library_working() -> None:
