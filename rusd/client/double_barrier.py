@@ -42,11 +42,6 @@ _MIN_ROLL_CALL_S: Final = 1.0
 """How long a party that finds its group complete waits for the answers, even past its timeout."""
 
 
-def _answers_roll_calls(party: KeyValue) -> bool:
-    """Returns False for a party of rusd 0.3, whose key lacks the `-0`. It counts as present."""
-    return party.key.rpartition(b"/")[2].rpartition(b"-")[2].startswith(b"0")
-
-
 def _unchanged(key: bytes, item: KeyValue | None) -> Compare:
     return Compare(key, "mod_revision", "==", item.mod_revision if item else 0)
 
@@ -154,7 +149,7 @@ class AsyncDoubleBarrier(AsyncHold):
                 return known
         ahead = newest(self._prefix, first=state.first_waiting, last=item.create_revision - 1)
         (found,) = await read_own_keys(read, self._prefix, ahead)
-        return next((x for x in found if x.value == self._value and _answers_roll_calls(x)), None)
+        return next((x for x in found if x.value == self._value), None)
 
     async def _read_state(self, read: Read) -> _State:
         signals, counted = await read([self._signals, replace(self._all_keys, count_only=True)])
@@ -213,9 +208,7 @@ class AsyncDoubleBarrier(AsyncHold):
             await self._call_roll(session, state, last)
             return True
         called = [each for each in waiting if each.create_revision < call.mod_revision]
-        silent = [
-            x for x in called if x.mod_revision < call.mod_revision and _answers_roll_calls(x)
-        ]
+        silent = [each for each in called if each.mod_revision < call.mod_revision]
         present = called.index(silent[0]) if silent else len(called)
         if present >= size:
             await self._admit(session, read, state, called[size - 1 : present : size])

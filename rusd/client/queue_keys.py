@@ -12,8 +12,7 @@ The queue `<name>` has these keys:
     <name>/.dead/...                The queue of the items that were set aside.
     <name>/.dead/.causes/<unique>   An item's number of deliveries, and why it was set aside.
 
-A marker's value is the number of deliveries so far. A consumer of rusd 0.3 leaves that value empty,
-and its claim is `<name>/.owners/<key>`.
+A marker's value is the number of deliveries so far. A marker that rusd 0.3 has stored is empty.
 
 An ID is `<priority>-<sequence number>-<unique part>`, so that key order is the order of delivery.
 It ends with a dot and the caller's ID in hexadecimal, if there is one. An item moves to

@@ -107,8 +107,6 @@ class ItemSearch:
             marker = await self._first_unowned(
                 Get(keys.taken + start, end=keys.taken + end),
                 Get(keys.owners_by_item + start, end=keys.owners_by_item + end),
-                # The claims of rusd 0.3 are not sorted by their items.
-                Get(keys.owners, end=keys.owners_by_item),
             )
             if marker is not None:
                 return marker
@@ -116,9 +114,9 @@ class ItemSearch:
             Get(keys.taken, prefix=True), Get(keys.owners, prefix=True)
         )
 
-    async def _first_unowned(self, taken: Get, *owners: Get) -> KeyValue | None:
-        markers, *claims = await self._read(taken, *owners)
-        owned = {each.value for found in claims for each in found}
+    async def _first_unowned(self, taken: Get, owners: Get) -> KeyValue | None:
+        markers, claims = await self._read(taken, owners)
+        owned = {each.value for each in claims}
         return next((each for each in markers if item_id_of(each.key) not in owned), None)
 
     async def _narrow_down(self) -> tuple[bytes, bytes]:

@@ -157,13 +157,6 @@ def test_double_barrier_keeps_the_rounds_of_its_parties_apart(
     assert len(rounds) == 12
 
 
-def test_party_of_the_previous_release_counts_without_answering(db, background):
-    db.put("q/7f", "parties=3")
-    entering = [background.submit(db.double_barrier("q", 3, LONG_TTL).acquire) for _ in range(2)]
-    assert all(each.result(WAIT_S) for each in entering)
-    assert int(db.get("q/.admitted/").value) > db.get("q/7f").create_revision
-
-
 def test_answer_to_an_earlier_roll_call_does_not_count(db, background):
     """The test plays two parties: one that never answers, and one that answers once and dies."""
     entering = [background.submit(db.double_barrier("q", 3, LONG_TTL).acquire)]

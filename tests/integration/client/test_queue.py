@@ -313,7 +313,7 @@ def test_prepared_put_is_atomic_and_stays_in_the_namespace_of_its_queue(db):
     assert not db.get_prefix("")
 
 
-def test_given_up_items_are_found_among_many_claims_of_both_layouts(db):
+def test_given_up_items_are_found_among_many_claims(db):
     session = db.session(LONG_TTL)
     queue = db.queue("q", session=session)
     ids = [queue.put("", priority=number // 8) for number in range(24)]
@@ -325,12 +325,7 @@ def test_given_up_items_are_found_among_many_claims_of_both_layouts(db):
         for index in indexes:
             assert claims[index].acquire(blocking=False)
             assert claims[index].id == ids[index]
-    # rusd 0.3 names a claim by its lease alone.
-    db.put(f"q/.owners/{session.lease:x}", ids[3], lease=session.lease)
-    claims[3].release()
-    claims[20].release()
-    assert claims[20].acquire(blocking=False)
-    assert (claims[20].id, is_idle(queue)) == (ids[20], True)
+    assert is_idle(queue)
 
 
 @pytest.mark.parametrize("delay", [0, 1])
