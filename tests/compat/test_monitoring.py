@@ -150,6 +150,8 @@ def test_documented_prometheus_configs_pass_promtool(text: str, tmp_path: Path) 
     known = text.replace("kubernetes_sd_configs: [{role: pod}]", "static_configs: []")
     (tmp_path / "prometheus.yml").write_text(known)
     (tmp_path / RULES.name).symlink_to(RULES)
+    for name in re.findall(r"_file: ([\w.-]+)", text):
+        (tmp_path / name).touch()  # promtool checks that the files of tls_config exist.
     command = (promtool, "check", "config", "prometheus.yml")
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr

@@ -105,7 +105,7 @@ def explain_missing_credentials(facts: Facts, action: StartupAction) -> Wait | N
                 "current root password in --root-password-file or ETCD_ROOT_PASSWORD. Or stop it, "
                 f"move {config.data_dir} away, "
                 f"{''.join(f'run `{each}` as root, ' for each in commands)}and {addition}"
-                "; see docs/operations/membership.md",
+                "; see docs/operations/with-flags.md",
                 needs_attention=True,
             )
     return None
