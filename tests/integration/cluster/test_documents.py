@@ -24,17 +24,38 @@ _PAGES: Final = [_ROOT / "README.md", *_GUIDES]
 _DIRECTORIES_WITH_PAGES: Final = ("cluster", "docs", "examples", "tests")
 _ALWAYS_RUN: Final = ("README", "tutorial", "authentication")
 """The pages that a new user follows first. `make soak` runs all pages."""
+_FLAGS_PAGE: Final = _DOCS / "operations/with-flags.md"
+"""Its sections are independent procedures, and each runs alone."""
+_PUT: Final = "rusd ctl put greeting hello"
+_ETCD_WITH_TLS: Final = """
+    make certs CERTS_ARGS="--host 10.0.0.11 --host 10.0.0.12 --host 10.0.0.13"
+    url=https://10.0.0.11:2379
+    serve_alone 1 etcd --listen-client-urls $url --advertise-client-urls $url \
+        --cert-file certs/server.crt --key-file certs/server.key
+    etcdctl --endpoints $url --cacert certs/ca.crt put greeting hello
+"""
 _SETUP: Final = {
-    "backup": "rusd ctl put greeting hello",
-    "with-snapshot": """
-        make certs CERTS_ARGS="--host 10.0.0.11 --host 10.0.0.12 --host 10.0.0.13"
-        url=https://10.0.0.11:2379
-        serve_alone 1 etcd --listen-client-urls $url --advertise-client-urls $url \
-            --cert-file certs/server.crt --key-file certs/server.key
-        etcdctl --endpoints $url --cacert certs/ca.crt put greeting hello
+    **dict.fromkeys(
+        ("configuration", "monitoring", "tls", "troubleshooting", "upgrades"), "init_machine"
+    ),
+    **dict.fromkeys(("machines", "maintenance"), f"init_machine; join_two_machines; {_PUT}"),
+    "backup": f"init_machine; {_PUT}",
+    "disaster-recovery": f"""
+        init_machine; join_two_machines; {_PUT}
+        rusd cert issue shop --prefix greeting
+        rusd snapshot save backup.db
+        mv /var/lib/rusd-pki/recovery.key .
+    """,
+    "with-snapshot": f"""
+        {_ETCD_WITH_TLS}
+        cp certs/ca.crt etcd-ca.crt
+        # Only the page's first etcdctl has "your usual endpoint and credentials".
+        etcdctl() {{ unset -f etcdctl; etcdctl --endpoints $url --cacert etcd-ca.crt "$@"; }}
     """,
     "standby": "serve_alone 0 true",
-    "troubleshooting": """
+    "with-flags-restore-a-snapshot": f"{_PUT}; rusd snapshot save backup.db",
+    "with-flags-migrate-from-etcd": _ETCD_WITH_TLS,
+    "with-flags-forgotten-root-password": """
         ETCD_ROOT_PASSWORD=forgotten rusd --data-dir /var/lib/rusd
         rusd ctl --user root:forgotten put greeting hello
     """,
@@ -48,7 +69,21 @@ _POSTCONDITIONS: Final = {
         fails_with 'user name is empty' rusd ctl get /shop/apple
         fails_with 'curl: ' curl --cacert certs/ca.crt https://127.0.0.1:2379/health
     """,
-    "backup": "rusd ctl --endpoints 10.0.0.13:2379 get greeting | grep -x hello",
+    "backup": "rusd ctl get greeting | grep -x hello",
+    "disaster-recovery": """
+        etcdctl --endpoints https://10.0.0.11:2379 --cacert rusd-ca.crt --cert shop.crt \
+            --key shop.key get greeting | grep -x hello
+    """,
+    "machines": """
+        rusd ctl member list | cut -d, -f3 | sort | xargs | grep -x 'm1 m2 m5'
+        test ! -e /var/lib/m4/data/member
+    """,
+    "with-flags-restore-a-snapshot": """
+        rusd ctl --endpoints 10.0.0.13:2379 get greeting | grep -x hello
+    """,
+    "with-flags-migrate-from-etcd": """
+        etcdctl --endpoints https://10.0.0.13:2379 get greeting | grep -x hello
+    """,
     "ctl": """
         rusd ctl get /shop/price | grep -x 1.20
         rusd ctl get /shop/stock | grep -x 4
@@ -61,7 +96,7 @@ _POSTCONDITIONS: Final = {
         grep -c 'phase has changed.*STOPPED' b.log
         rusd ctl --endpoints $a get greeting | grep -x recovered
     """,
-    "troubleshooting": """
+    "with-flags-forgotten-root-password": """
         rusd --data-dir /var/lib/rusd
         rusd ctl --user root:new-secret get greeting | grep -x hello
         fails_with 'authentication failed' rusd ctl --user root:forgotten get greeting
@@ -81,18 +116,32 @@ def _run_isolated(script: str, etcd_programs: Path, directory: Path) -> None:
     run_isolated(script, directory, Path(sys.prefix), etcd_programs)
 
 
+def _procedures() -> dict[str, str]:
+    """Returns the commands of each page, or of each section of the page on flags, by name."""
+    texts = {page.stem: page.read_text() for page in _PAGES if page != _FLAGS_PAGE}
+    for section in _FLAGS_PAGE.read_text().split("\n## ")[1:]:
+        heading = section.partition("\n")[0]
+        texts[f"{_FLAGS_PAGE.stem}-{heading.lower().replace(' ', '-')}"] = section
+    return {name: found for name, text in texts.items() if (found := extract_commands(text))}
+
+
+_PROCEDURES: Final = _procedures()
+
+
 @pytest.mark.parametrize(
-    "page",
+    "name",
     [
-        pytest.param(page, id=page.stem, marks=[] if page.stem in _ALWAYS_RUN else pytest.mark.soak)
-        for page in _PAGES
-        if extract_commands(page.read_text())
+        pytest.param(name, marks=[] if name in _ALWAYS_RUN else pytest.mark.soak)
+        for name in _PROCEDURES
     ],
 )
-def test_documented_commands_succeed(page: Path, etcd_programs: Path, tmp_path: Path) -> None:
-    commands = extract_commands(page.read_text())
-    script = [_SETUP.get(page.stem, ""), commands, _POSTCONDITIONS.get(page.stem, "")]
+def test_documented_commands_succeed(name: str, etcd_programs: Path, tmp_path: Path) -> None:
+    script = [_SETUP.get(name, ""), _PROCEDURES[name], _POSTCONDITIONS.get(name, "")]
     _run_isolated("\n".join(script), etcd_programs, tmp_path)
+
+
+def test_each_setup_and_postcondition_belongs_to_a_procedure() -> None:
+    assert {*_SETUP, *_POSTCONDITIONS} <= _PROCEDURES.keys()
 
 
 @pytest.mark.quick
@@ -114,7 +163,7 @@ def test_authentication_steps_work_on_the_cluster_from_the_tls_page(
         (_DOCS / "security/authentication.md").read_text().partition("## Enable authentication")[2]
     )
     (issue_certificate,) = re.findall(r"`(issue user-bob .+?)`", steps)
-    tls = extract_commands((_DOCS / "security/tls.md").read_text())
+    tls = f"{_SETUP['tls']}\n{_PROCEDURES['tls']}"
     _run_isolated(f"{tls}{issue_certificate}\n{extract_commands(steps)}", etcd_programs, tmp_path)
 
 
