@@ -22,7 +22,7 @@ from rusd.tls.reload import read_certificates
 
 CA_NAME = "rusd lab CA"
 _MEMBER_COMMON_NAMES = {"server": "rusd server", "peer": "rusd peer"}
-_NEW_CA_ADVICE = "create a new CA in an empty directory (docs/security/tls.md#rotate-the-ca)"
+_NEW_CA_ADVICE = "create a new CA in an empty directory (docs/security/tls.md#replace-your-ca)"
 
 
 def write_certificates(
