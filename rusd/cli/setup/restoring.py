@@ -1,6 +1,7 @@
 """`rusd init --from`, which creates a cluster from a backup after the loss of all machines.
 
-1. It verifies the backup and the recovery key, and makes sure that no former member responds.
+1. It verifies the backup and the recovery key, and makes sure that no former member responds, and
+   that no cluster with a later recovery key writes to the archive.
 2. It restores the data to `recovery.part` in the data directory. Up to here, a failure leaves
    nothing behind.
 3. It records the backup's name on the machine, which from then on never bootstraps.
@@ -16,8 +17,9 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import reduce
+from math import ceil
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from rusd.backup import schema
 from rusd.backup.restore import RevisionBump
@@ -72,6 +74,14 @@ class Source:
         return hashlib.sha256(repr(choices).encode()).hexdigest()[:16]
 
 
+class _ArchivedSeal(NamedTuple):
+    """The sealed CAs of one timeline."""
+
+    content: bytes
+    live_until: float
+    """The Unix time until which the timeline's cluster counts as running."""
+
+
 def restore_machine(
     machine: Machine, source: Source, settings: dict[str, str], chosen: Mapping[str, str]
 ) -> pb.State | None:
@@ -107,7 +117,7 @@ def restore_machine(
         state = None
         notes: list[str] = []
         if keys:
-            state, key = _unseal(source, keys, backup, url, timeline, notes)
+            state, key = _unseal(source, keys, backup, url, timeline, machine.host.time(), notes)
             machines = (x for x in state.records if x.file and not x.is_revoked)
             urls = sorted({*former_urls, *(each.place.peer_url for each in machines)} - {""})
             _refuse_if_running(machine, settings, state, urls)
@@ -170,12 +180,14 @@ def _unseal(
     backup: Backup,
     url: str,
     timeline: str,
+    now: float,
     notes: list[str],
 ) -> tuple[pb.State, SecretKey]:
     """Returns the latest state that the backup and the archive at `url` have, and the key that was
-    in force in it. Adds what the operator should know to `notes`.
+    in force in it. Adds what the operator should know to `notes`. Fails while a cluster that the
+    keys cannot retire writes to the archive.
     """
-    archived: dict[str, bytes] = {}
+    archived: dict[str, _ArchivedSeal] = {}
     try:
         archived = _read_archived_seals(url) if url != NO_ARCHIVE else {}
     except CommandError as error:
@@ -185,7 +197,7 @@ def _unseal(
     own = backup.reader.seal()
     if source.is_archive:
         # A timeline that has only just begun may have no seal yet.
-        own = next((x for name, x in reversed(archived.items()) if x and name <= timeline), b"")
+        own = next((x.content for name, x in reversed(archived.items()) if name <= timeline), b"")
     if not own:
         raise CommandError(
             f"{backup.name} has no sealed CAs, because its cluster had no recovery key. Nothing "
@@ -206,10 +218,21 @@ def _unseal(
             f"{source.key_file} does not open {backup.name}, and nothing was changed. Give "
             f"{needed}. Without one, the data is restored with new CAs"
         )
+    opened = {name: x for name, seal in archived.items() if (x := open_seal(seal.content))}
     # Safety: the archive may have later revocations, and a later rotation.
-    later = [x for x in map(open_seal, archived.values()) if x and pki.is_same_cluster(x, first)]
+    later = [x for x in opened.values() if pki.is_same_cluster(x, first)]
     state = reduce(pki.merge, later, first)
-    if archived and open_seal(archived[max(archived)]) is None:
+    # The clusters of the earlier timelines retire on the notices that the opened states carry.
+    if successors := [name for name in archived if name > max(opened, default="")]:
+        last = max(successors, key=lambda name: archived[name].live_until)
+        # Safety: clients would trust two clusters, and neither would retire the other.
+        if (wait_s := archived[last].live_until - now) > 0:
+            raise CommandError(
+                f"a cluster with another recovery key may still be running: it has recently "
+                f"written timeline {last} to {redact_urls(url)}, and this key cannot retire it. "
+                f"To replace it, stop all its machines. Then add its key to {source.key_file}, or "
+                f"repeat this command in {ceil(wait_s)} s. {_USE_RECOVER}"
+            )
         notes.append(
             "The archive's latest certificates are sealed to another recovery key, so the cluster "
             "has replaced this one, or was restored before. Stop any machine that is left of it: "
@@ -222,13 +245,18 @@ def _unseal(
     return state, next(x for x in keys if x.public().verifier == state.recovery_key.verifier)
 
 
-def _read_archived_seals(url: str) -> dict[str, bytes]:
+def _read_archived_seals(url: str) -> dict[str, _ArchivedSeal]:
     """Returns the seals by timeline, oldest first. Raises CommandError."""
     # Imported here because the archive's packages are optional.
+    from rusd.extensions.archive.inspection import live_until
     from rusd.extensions.archive.seals import read_seal
 
     with open_catalog(url, "", _ARCHIVE_RETRY_S, needs_key=False) as catalog:
-        return {x: seal for x in catalog.timelines if (seal := read_seal(catalog.store, x))}
+        return {
+            name: _ArchivedSeal(seal, live_until(timeline))
+            for name, timeline in catalog.timelines.items()
+            if (seal := read_seal(catalog.store, name))
+        }
 
 
 def _refuse_if_running(

@@ -103,16 +103,23 @@ def _find_gaps(listing: TimelineListing, bases: list[BaseBackup]) -> list[str]:
     return gaps
 
 
-def check_deletable(catalog: Catalog, timeline: StoredTimeline, now: float) -> None:
-    """Raises ArchiveError if deleting `timeline` is unsafe: it was written in the last five
-    minutes, or no other timeline in the archive can be restored.
+def live_until(timeline: StoredTimeline) -> float:
+    """Returns the Unix time until which the cluster of `timeline` counts as running, unless it
+    writes again. Even an idle cluster does so well before that time.
     """
     written = max((each.info.modified for each in timeline.listing.objects), default=-inf)
     if timeline.header is not None:
         # Use the writer's own clock too. If the store's clock is behind, a timeline that is still
         # being written would look abandoned.
         written = max(written, timeline.header.clock_time / 1000)
-    if now - written < ARCHIVE_LIMITS.max_recovery_point_age_s:
+    return written + ARCHIVE_LIMITS.max_recovery_point_age_s
+
+
+def check_deletable(catalog: Catalog, timeline: StoredTimeline, now: float) -> None:
+    """Raises ArchiveError if deleting `timeline` is unsafe: it was written in the last five
+    minutes, or no other timeline in the archive can be restored.
+    """
+    if now < live_until(timeline):
         raise ArchiveError(
             f"timeline {timeline.name} was written in the last five minutes, so its cluster may "
             "still be running"

@@ -1,11 +1,16 @@
 """The recovery key, `rusd init --from`, and standbys from `rusd init`, with real members."""
 
 import shutil
+import time
 from pathlib import Path
 
+import click
 import pytest
 
 from rusd.backup.reader import BackupReader
+from rusd.cli.ctl.errors import CommandError
+from rusd.cli.setup import restoring
+from rusd.cli.setup.recovery_sources import open_file
 from rusd.client import Client
 from rusd.pki.authority import CertificateAuthority
 from rusd.pki.recovery_key import SecretKey
@@ -83,6 +88,43 @@ def test_archive_and_key_bring_back_the_clients_and_retire_the_lost_machines(tmp
         assert "already has a cluster" in new.rusd("init", *new.options, *restore, code=1)
 
 
+def test_old_key_creates_no_second_cluster_while_the_successor_writes(tmp_path):
+    with machines(tmp_path, 3) as (old, new, second):
+
+        def wait_for_seals(count: int) -> None:
+            wait_for(
+                lambda: len({x.parent for x in tmp_path.glob("archive/*/seals/*.age")}) == count,
+                TIMEOUT_S,
+                "the sealed CAs",
+            )
+
+        def unseal(snapshot: Path, *owners: Machine, later_s: float = 0) -> None:
+            keys = [SecretKey.read_all(each.pki / "recovery.key")[0] for each in owners]
+            source = restoring.Source(str(snapshot))
+            with click.Context(click.Command("init")), open_file(snapshot) as backup:
+                restoring._unseal(source, keys, backup, url, "", time.time() + later_s, [])
+
+        url = f"file://{tmp_path}/archive"
+        old.init(f"--archive-url={url}")
+        old.rusd("snapshot", "save", tmp_path / "old.db")
+        wait_for_seals(1)
+        old.kill()
+        restore = f"--from={tmp_path}/old.db", f"--recovery-key-file={old.pki}/recovery.key"
+        new.init(*restore)
+        wait_for_seals(2)
+        error = second.rusd("init", *second.options, *restore, code=1)
+        assert "this key cannot retire it" in error
+        assert not second.directory.exists()
+
+        new.rusd("snapshot", "save", tmp_path / "new.db")
+        new.kill()
+        with pytest.raises(CommandError, match=r"repeat this command in \d+ s"):
+            unseal(tmp_path / "old.db", old)
+        unseal(tmp_path / "old.db", old, later_s=301)
+        unseal(tmp_path / "old.db", old, new)
+        unseal(tmp_path / "new.db", new)
+
+
 def test_snapshot_without_its_key_brings_back_the_data_and_leaves_the_original_alone(tmp_path):
     with machines(tmp_path, 2) as (old, new):
         old.init(f"--archive-url=file://{tmp_path}/archive")
@@ -107,6 +149,8 @@ def test_snapshot_without_its_key_brings_back_the_data_and_leaves_the_original_a
         new.rusd("cert", "issue", "shop")
         assert admits(new, "shop", new)
         assert admits(old, "shop", old)
+        new.rusd("config", "set", "archive-url", f"file://{tmp_path}/archive")
+        wait_for(lambda: "OK" in output(new, "archive", "status"), TIMEOUT_S, "the archive")
 
 
 def test_standby_has_the_users_and_revocations_of_its_source(tmp_path):
