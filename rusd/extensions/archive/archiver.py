@@ -193,19 +193,21 @@ class Archiver:
 
     async def _validate_url(self, url: str) -> None:
         """Raises ValueError if `rusd config set` must reject `url`."""
+        if url == NO_ARCHIVE:
+            return
+        context = self._context
         data_dir = Path(self._config.data_dir)
+        try:
+            await context.run_in_thread(partial(check_settings, url))
+            await context.run_in_thread(import_leader_modules)
+        except (StoreError, VersionMismatchError) as error:
+            raise ValueError(str(error)) from None
+        from rusd.extensions.archive.witness import check_new_url
 
-        def check() -> None:
-            check_settings(url)
-            # The operator chooses this archive for this data, as with `--archive-url`.
-            if is_quarantined_data(data_dir):
-                record_own_archive(data_dir, url)
-
-        if url != NO_ARCHIVE:
-            try:
-                await self._context.run_in_thread(check)
-            except StoreError as error:
-                raise ValueError(str(error)) from None
+        await check_new_url(context, url)
+        # The operator chooses this archive for this data, as with `--archive-url`.
+        if await context.run_in_thread(partial(is_quarantined_data, data_dir)):
+            await context.run_in_thread(partial(record_own_archive, data_dir, url))
 
     async def wait_until_compared(self) -> None:
         """Waits briefly until the leader has compared the archive with the cluster's history, so

@@ -3,6 +3,7 @@
 Raft cannot notice that all disks were lost or rolled back together, but the archive outlives them.
 
 * Members without data do not bootstrap a cluster beside an archive with data (`BootstrapWitness`).
+* `rusd config set` does not give such an archive to an empty cluster (`check_new_url`).
 * A new leader compares the archive with its own log (`check_for_lost_history`). It commits what it
   finds, so that all members stop serving, and a restart does not forget it.
 
@@ -12,7 +13,7 @@ changes that one of its own leaders wrote, as after the rollback of a running vi
 """
 
 import asyncio
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
 from math import inf
@@ -25,13 +26,22 @@ from rusd.extensions.archive.errors import ArchiveError
 from rusd.extensions.archive.layout import list_segments
 from rusd.extensions.archive.objectstore.interface import MissingRootError, ObjectStore, StoreError
 from rusd.extensions.archive.writer import matches_applied_log
+from rusd.maintenance.setting_table import ARCHIVE_URL
 from rusd.node.environment import Environment
 from rusd.pb import archive_pb2 as pb
+from rusd.pb.settings_pb2 import Setting
 from rusd.runtime.log import Logger
 from rusd.runtime.shell import quote_word
 from rusd.statemachine.archive import TIMELINE_ROW, ArchiveUpdate
 
 _RECHECK_INTERVAL_S: Final = 5.0
+_URL_CHECK_TIMEOUT_S: Final = 2.0
+"""How long `rusd config set` waits for the store. The command's own timeout is 5 s."""
+_OTHER_CLUSTER_REASON: Final = (
+    "this cluster is empty, and the archive has another cluster's data. Choose another URL. To"
+    " continue with that data instead, create the cluster with `rusd init --from URL`, or with"
+    " `rusd archive restore`"
+)
 _HAS_DATA_REASON: Final = (
     "not bootstrapping an empty cluster, because its archive has data. Mount the members' volumes,"
     " or run `rusd archive restore` with each member's --name, --data-dir, --initial-cluster and"
@@ -71,15 +81,11 @@ class BootstrapWitness:
         return self._reason
 
     async def _check(self, environment: Environment) -> tuple[str, dict[str, str]]:
-        may_create = False
         threads = environment.create_executor(1, "archive-check")
         try:
-            with closing(self._open_store(self._url, 0, may_create)) as store:
-                found = await asyncio.get_running_loop().run_in_executor(
-                    threads, _newest_timeline_with_data, store
-                )
-        except MissingRootError:
-            return "", {}
+            found = await asyncio.get_running_loop().run_in_executor(
+                threads, _find_data_at, self._open_store, self._url
+            )
         except (ArchiveError, StoreError) as error:
             return _UNREADABLE_REASON, {"error": str(error)}
         finally:
@@ -91,6 +97,36 @@ class BootstrapWitness:
             "restore": f"rusd archive restore {arguments}",
             "destroy": f"rusd archive delete {arguments} --force",
         }
+
+
+async def check_new_url(context: ArchiveContext, url: str) -> None:
+    """Raises ValueError if the cluster is empty, and the archive at `url` has data.
+
+    A store that this member cannot read passes, because the leader checks again before it writes.
+    """
+    if _is_empty(context) and not context.role.is_standby and url != context.settings.url:
+        with suppress(ArchiveError, StoreError, TimeoutError):
+            async with asyncio.timeout(_URL_CHECK_TIMEOUT_S):
+                found = await context.run_in_thread(partial(_find_data_at, context.open_store, url))
+            # Safety: a later restore would take the empty cluster's timeline for the newest data.
+            if found is not None:
+                raise ValueError(_OTHER_CLUSTER_REASON)
+
+
+def _is_empty(context: ArchiveContext) -> bool:
+    """Returns whether the cluster has never had a key or a timeline."""
+    timeline = context.timeline
+    return context.keyspace.revision == 1 and not (timeline.name or timeline.parent.name)
+
+
+def _find_data_at(open_store: StoreOpener, url: str) -> StoredTimeline | None:
+    """Calls `_newest_timeline_with_data` without creating the archive's directory."""
+    may_create = False
+    try:
+        with closing(open_store(url, 0, may_create)) as store:
+            return _newest_timeline_with_data(store)
+    except MissingRootError:
+        return None
 
 
 def _newest_timeline_with_data(store: ObjectStore) -> StoredTimeline | None:
@@ -130,8 +166,11 @@ async def check_for_lost_history(
     if not has_agreed:
         successor = await client.run(partial(_find_successor, keyring, timeline, last, incarnation))
         proof = successor or proof
-    is_empty = context.keyspace.revision == 1 and not (timeline.name or timeline.parent.name)
-    if is_empty and (found := await client.run(_newest_timeline_with_data)) is not None:
+    if _is_empty(context) and (found := await client.run(_newest_timeline_with_data)) is not None:
+        # A setting from `rusd config set` would have been lost together with the data, so it proves
+        # no loss. The members must keep serving, or the operator could not correct it.
+        if context.cluster_settings.describe(ARCHIVE_URL).origin == Setting.SET:
+            raise ArchiveError(_OTHER_CLUSTER_REASON)
         # Members without --archive-url have bootstrapped this cluster.
         proof = found.header or pb.Header(timeline=found.name)
     # If the row has changed, a newer leader has written the objects that were read.

@@ -8,9 +8,10 @@ from rusd.api import errors
 from rusd.extensions.archive.codec import PLAINTEXT
 from rusd.extensions.archive.envelope import sign_and_serialize
 from rusd.extensions.archive.layout import segment_object_name
+from rusd.maintenance.cluster_settings import InvalidSettingError
 from rusd.maintenance.diagnostics import run_checks
 from rusd.pb.archive_pb2 import Parent
-from rusd.pb.rpc_pb2 import RangeRequest
+from rusd.pb.rpc_pb2 import LeaseGrantRequest, RangeRequest
 from tests.sim.archive import ARCHIVE_URL
 from tests.sim.members import SimulatedMember
 from tests.sim.testbed import initial_cluster
@@ -163,13 +164,60 @@ def test_empty_member_waits_beside_its_archive(
     bed.wait_for(lambda: member.is_serving, "it bootstraps")
 
 
-def test_empty_cluster_that_is_given_an_archive_with_data_stops(bed: ArchiveTestbed) -> None:
+def start_beside_an_archive(bed: ArchiveTestbed) -> SimulatedMember:
+    """Starts an empty cluster without an archive, while the store has another cluster's data."""
     (lost,) = bed.boot()
     bed.put()
     bed.wait_caught_up()
     lost.kill()
     member = bed.add_machine("m2", initial_cluster(["m2"]))
     bed.restart(member)
+    return member
+
+
+def set_url(bed: ArchiveTestbed, url: str) -> None:
+    bed.execute(bed.context().cluster_settings.set("archive-url", url))
+
+
+def test_config_set_rejects_an_archive_with_data_only_for_an_empty_cluster(
+    bed: ArchiveTestbed,
+) -> None:
+    start_beside_an_archive(bed)
+    with pytest.raises(InvalidSettingError, match="another cluster's data"):
+        set_url(bed, ARCHIVE_URL)
+    assert not bed.context().cluster_settings.wanted_archive_url
+    bed.put()
+    set_url(bed, ARCHIVE_URL)
+    bed.wait_caught_up()
+
+
+def test_empty_cluster_returns_to_its_own_archive(bed: ArchiveTestbed) -> None:
+    bed.boot()
+    bed.call(LeaseGrantRequest(TTL=1000))
+    bed.wait_caught_up()
+    set_url(bed, "none")
+    bed.wait_for(lambda: not bed.context().settings.url, "the archive is off")
+    set_url(bed, ARCHIVE_URL)
+    bed.wait_caught_up()
+
+
+@pytest.mark.parametrize("fault", ["failing", "blocked"])
+def test_url_that_config_set_could_not_check_does_not_stop_the_cluster(
+    bed: ArchiveTestbed, fault: str
+) -> None:
+    member = start_beside_an_archive(bed)
+    objects = dict(bed.store.objects)
+    setattr(bed, fault, ".")
+    set_url(bed, ARCHIVE_URL)
+    setattr(bed, fault, "")
+    bed.wait_for_event("archiving is failing .*(another cluster's data|have lost)")
+    assert isinstance(read(bed, member), bytes)
+    assert bed.store.objects == objects
+    set_url(bed, "none")
+
+
+def test_empty_cluster_that_is_given_an_archive_with_data_stops(bed: ArchiveTestbed) -> None:
+    member = start_beside_an_archive(bed)
     bed.restart(member, URL_FLAG)
     bed.wait_for_event("the members have lost")
     assert read(bed, member) == errors.LOST_HISTORY
