@@ -105,6 +105,7 @@ def add(session: CommandSession, args: tuple[str, ...]) -> None:
         settings.client_options().check_files()
     except ValueError as error:
         raise bad_arguments_error(str(error)) from None
+    settings.check_password_has_user()
     user = settings.user
     password = settings.password
     if not password:

@@ -147,7 +147,8 @@ def _examine_endpoints(
     with ExitStack() as stack:
         # Connect without logging in. `_fetch_members` logs in at each endpoint separately, because
         # the endpoints may not belong to the same cluster.
-        template = stack.enter_context(closing(connect_client(settings._replace(user=""))))
+        anonymous = settings._replace(user="", password="")
+        template = stack.enter_context(closing(connect_client(anonymous)))
 
         def client_of(endpoint: str) -> CtlClient:
             return stack.enter_context(closing(template.for_endpoint(endpoint, retry=False)))

@@ -189,6 +189,17 @@ class GlobalFlags(NamedTuple):
             raise bad_arguments_error(f"empty string is passed to --{name} option")
         return self._replace(**values)
 
+    def check_password_has_user(self) -> None:
+        """Raises `CommandError` if a client certificate would log in instead of the password."""
+        # Safety: the member would take the certificate's user, who is often root.
+        if self.password and self.cert and not (self.user or self.auth_jwt_token):
+            options = self.client_options()
+            if any(options.address(each)[1] for each in self.endpoints):
+                raise bad_arguments_error(
+                    "the password has no user name, so the command would run as the user of the "
+                    "client certificate. Add --user, or remove --password and ETCDCTL_PASSWORD"
+                )
+
     def connection_flags(self) -> dict[str, str | bool]:
         """Returns the flags with which another command reaches the same cluster as the same user.
 

@@ -160,6 +160,7 @@ def resolve_credentials(settings: GlobalFlags, prompt: str = "Password: ") -> tu
     """Returns the user name and password, prompting for the password if the flags lack it.
     Raises `CommandError`.
     """
+    settings.check_password_has_user()
     user = "" if settings.auth_jwt_token else settings.user
     password = settings.password
     if user and not password:

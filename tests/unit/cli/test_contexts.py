@@ -14,6 +14,7 @@ from rusd.client.contexts import Context
 from rusd.client.options import resolve_options
 from rusd.pki.authority import CertificateAuthority
 from tests.support.cli_runner import invoke_cli
+from tests.support.members import free_ports
 
 PROD = ("p:1",), "root", "secret"
 TEST = ("t:1",), "", ""
@@ -184,6 +185,27 @@ def test_incomplete_login_does_not_fall_back_to_the_certificate(flags: str) -> N
     result = invoke_cli(serve, words, input="\n")
     assert result.exit_code == ExitCode.BAD_ARGUMENTS
     assert "empty" in result.stderr
+
+
+@pytest.mark.usefixtures("with_certificate")
+def test_password_without_a_user_does_not_fall_back_to_the_certificate(monkeypatch) -> None:
+    def is_rejected(*words: str) -> bool:
+        timeouts = "--command-timeout=0.1s", "--dial-timeout=0.1s"
+        return "has no user name" in invoke_cli(serve, [*words, *timeouts]).stderr
+
+    admin = contexts.load_context("admin")
+    secure = f"--endpoints={admin.endpoints[0]}", f"--cacert={admin.cacert}"
+    files = f"--cert={admin.cert}", f"--key={admin.key}"
+    delete = "ctl", "del", "a"
+    assert is_rejected(*delete, "--context=admin", "--password=secret")
+    assert not is_rejected("doctor", "--context=admin", "--password=secret", "--user=shop")
+    monkeypatch.setenv("ETCDCTL_PASSWORD", "secret")
+    assert is_rejected(*delete, *secure, *files)
+    assert is_rejected("context", "add", "new", *secure, *files)
+    assert not is_rejected(*delete, *secure)
+    assert not is_rejected(*delete, f"--endpoints=http://127.0.0.1:{free_ports(1)[0]}", *files)
+    for login in "--user=shop", "--auth-jwt-token=token":
+        assert not is_rejected(*delete, *secure, *files, login)
 
 
 @pytest.mark.usefixtures("with_certificate")
