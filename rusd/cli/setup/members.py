@@ -380,6 +380,9 @@ def move(
 
 Run it on one machine, whether the members run or not. It shows what is lost, and asks. Every
 other machine moves its data to quarantine and rejoins automatically. It is safe to repeat.
+
+The command then starts the member. Without systemd, or with --dir, it becomes the member and keeps
+running in the foreground.
 """,
 )
 @click.argument("snapshot", required=False, type=click.Path(exists=True, path_type=Path))
