@@ -12,6 +12,8 @@ pytest.importorskip("rusd.extensions.pki")
 from rusd.cli.setup import recovering
 from rusd.client import methods
 from rusd.config.machine import read_machine
+from rusd.membership.reconfiguration import MembershipChanger
+from rusd.node.errors import TimedOutError
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.machine_pb2 import MachineRecord
 from rusd.pki.recovery_key import SecretKey
@@ -311,6 +313,25 @@ def test_machine_that_has_moved_without_data_is_not_retired_by_a_recovery():
         assert year.members == [m1, m2, m3]
 
     play(script)
+
+
+@pytest.mark.interpreted
+def test_interrupted_rejoin_is_completed_although_the_only_voter_has_moved():
+    def script(year, m1, m2):
+        year.driver.kill(m2)
+        shutil.rmtree(m2.data)
+        with patch.object(MembershipChanger, "add_replacement", side_effect=TimedOutError):
+            year.boot(m2)
+            request = rpc.MemberListRequest()
+            assert year.wait_until(
+                lambda: len(year.call(m1, methods.MEMBER_LIST, request).members) == 1
+            )
+            actions.move(year, m1)
+        year.driver.sleep(3.0)
+        year.heal()
+        assert year.members == [m1, m2]
+
+    play(script, 2)
 
 
 def test_two_voters_do_not_move_at_once():
