@@ -79,16 +79,16 @@ def join(year, site, *_, replaces=None):
     flags = [f"--replace={replaces}", "--yes"] if replaces else []
     is_plain = is_fresh and not replaces and not site.directory.exists()
     outcome = year.rusd(site, "join", token, *setup_flags(site), *flags, must_work=is_plain)
+    is_confirmed = outcome.ok and "it is unconfirmed" not in outcome.stdout
     if model.tokens[token] not in (None, site):
         # On a machine that is listed already, the command needs no token to succeed.
-        is_confirmed = outcome.ok and "it is unconfirmed" not in outcome.stdout
         is_admitted = is_confirmed and model.is_member[site.name].is_surely(False)
         require(not is_admitted, site, "has joined with the token of", model.tokens[token])
         return
     if outcome.ok and model.is_member[site.name].is_surely(False):
         model.tokens[token] = site
     was_out = model.is_member[site.name].is_surely(False)
-    model.change_membership(site.name, is_member=True, is_certain=outcome.ok)
+    model.change_membership(site.name, is_member=True, is_certain=is_confirmed)
     if replaces:
         model.change_membership(replaces.name, is_member=False, is_certain=outcome.ok and was_out)
 
