@@ -3,7 +3,7 @@
 import shutil
 from contextlib import contextmanager
 from itertools import count
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
@@ -12,6 +12,7 @@ pytest.importorskip("rusd.extensions.pki")
 from rusd.cli.setup import recovering
 from rusd.client import methods
 from rusd.config.machine import read_machine
+from rusd.extensions.pki.sync import LedgerSync
 from rusd.membership.reconfiguration import MembershipChanger
 from rusd.node.errors import TimedOutError
 from rusd.pb import rpc_pb2 as rpc
@@ -332,6 +333,22 @@ def test_interrupted_rejoin_is_completed_although_the_only_voter_has_moved():
         assert year.members == [m1, m2]
 
     play(script, 2)
+
+
+def test_machine_that_has_just_moved_returns_without_data_after_a_recovery():
+    def script(year, m1, m2, m3):
+        # The records follow a move only at the next poll, which the failure prevents.
+        with patch.object(LedgerSync, "confirm", AsyncMock(return_value=False)):
+            actions.move(year, m3)
+            year.driver.sleep(2.0)
+            for each in m1, m2, m3:
+                year.driver.kill(each)
+        shutil.rmtree(m3.data)
+        assert recover(year, m1).ok
+        year.heal()
+        assert year.members == [m1, m2, m3]
+
+    play(script)
 
 
 def test_two_voters_do_not_move_at_once():

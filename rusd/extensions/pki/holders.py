@@ -44,10 +44,14 @@ class HolderTracker:
         """Updates the machines' places, and finds the unlisted ones. The members must be current,
         and the ledger must have been exchanged with them.
         """
+        # A machine may have moved just before a recovery, which invites it at its new address.
+        superseded = self._membership.resolution.superseded
+        invited = {each.member.ID: each.member for each in superseded if each.is_recovery}
         for record in self._machine_records():
             # A machine that was restored from an image has missed its own later places.
             is_own = record.key in self._keeper.own_keys
             member = self._member_at(self._keeper.place if is_own else record.place)
+            member = member or invited.get(record.place.member_id)
             if member is not None:
                 is_there = record.place.peer_url in member.peerURLs
                 self._move(
