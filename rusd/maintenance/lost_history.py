@@ -25,7 +25,7 @@ def describe_lost_history(rows: ArchiveRows, replica: Replica) -> str:
     ):
         return ""
     end = f", up to revision {lost.revision}" if lost.revision else ""
-    return f"the archive has changes that the members have lost{end}"
+    return f"the archive has changes that the members have lost, in timeline {lost.timeline}{end}"
 
 
 def check_lost_history(

@@ -170,7 +170,7 @@ def test_restore_changes_nothing_on_bad_input_and_is_repeated_after_a_crash(tmp_
         assert "No such file" in restore(tmp_path / "missing").stderr
         assert "truncated" in restore(key=tmp_path / "cut.key").stderr
         assert "does not open" in restore(key=tmp_path / "other.key").stderr
-        assert "no line" in restore(key=snapshot).stderr
+        assert "has no key" in restore(key=snapshot).stderr
         with patch.object(recovering, "restore_staged", side_effect=OSError(28, "No space")):
             assert "nothing was changed" in restore().stderr
         assert not new.directory.exists()

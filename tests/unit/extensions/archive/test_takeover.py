@@ -281,7 +281,7 @@ def test_rollback_is_detected_beyond_the_journal(bed: ArchiveTestbed) -> None:
     for _ in range(10):
         bed.put()
     bed.blocked = ""
-    bed.wait_for_event(f"the members have lost.* --timeline {old}")
+    bed.wait_for_event(f"the members have lost.* in timeline {old}")
 
 
 def test_new_timeline_continues_from_a_segment_before_the_base_backup(bed: ArchiveTestbed) -> None:
