@@ -44,7 +44,7 @@ _SAMPLES: Final = 50
 """The waiters or grants over which the cost of one more is averaged."""
 _PERMITS: Final = 10
 _PUTS_PER_TXN: Final = 100
-_PATIENCE_S: Final = 0.05
+_WAITER_TIMEOUT_S: Final = 0.05
 """How long a measured waiter stays in the queue: long enough to begin its watch."""
 
 Figures = Iterator[tuple[str, float]]
@@ -140,7 +140,7 @@ def _waiters(trial: Trial) -> Figures:
                     if permits > 1
                     else client.lock(name, session=session)
                 )
-                if waiter.acquire(timeout=_PATIENCE_S):
+                if waiter.acquire(timeout=_WAITER_TIMEOUT_S):
                     raise RuntimeError(f"a crowd of {size} is too small to block a waiter")
 
             return wait

@@ -173,7 +173,7 @@ def _init_round(
     directory.mkdir()
     with machines(directory, len(sources)) as members:
         for machine, (source, python) in zip(members, sources, strict=True):
-            # `rusd init` executes the member anew, so the source must be in the environment.
+            # `rusd init` starts a new interpreter, so the source must be in the environment.
             machine.use_source(source)
             machine.command = python, "-P", "-m", "rusd"
             machine.init()

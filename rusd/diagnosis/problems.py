@@ -273,7 +273,7 @@ class Problem(Enum):
         "Check the clock. Restore by revision, or start over with another archive URL")
     ARCHIVE_CLOCK_DIFFERS = _Warning(Check.BACKUP, "Synchronize both clocks with NTP")
     AUDIT_LOG_UNUSABLE = _Critical(Check.SETTINGS,
-        "Let the member write to that path, which it retries by itself, or choose another with "
+        "Let the member write to that path, which it retries automatically, or choose another with "
         "`rusd config set audit-log PATH`")
 
     # The extension `standby`.

@@ -6,8 +6,8 @@ anybody with the root role can take a snapshot, and must not get the CAs' keys w
 The model. The recovery key is an age identity that only the operator keeps. The members have its
 public half in their `State`, and put that state into each backup as a *seal*, encrypted with age.
 
-1. Whoever sets the public half can get the CAs' keys, so setting it is a grant (`rusd.pki.ledger`).
-   It is not in the Raft log, so no restore takes a replacement back.
+1. A caller that sets the public half can get the CAs' keys, so setting it is a grant
+   (`rusd.pki.ledger`). It is not in the Raft log, so no restore takes a replacement back.
 2. No API shows the public half, and a seal does not reveal it. So only a machine can forge a seal.
 3. `rusd init --from` opens a seal, revokes the lost machines' keys, and makes a new recovery key,
    because the backup cannot show whether its key was replaced later.

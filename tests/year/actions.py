@@ -113,7 +113,7 @@ def leave(year, site, *_):
 
 def reset(year, site, *words):
     model = year.model
-    is_needed = model.is_member[site.name].is_surely(True) and site.name not in model.damaged
+    is_needed = model.is_member[site.name].is_surely(True) and site.name not in model.degraded
     had_data = (site.data / "member").exists()
     if "--erase-data" in words and is_needed and had_data:
         return  # The operator accepts the loss only of what the cluster no longer needs.
@@ -130,7 +130,7 @@ def reset(year, site, *words):
 
 def erase(year, site):
     is_last = year.members == [site]
-    year.model.damaged.add(site.name)
+    year.model.degraded.add(site.name)
     reset(year, site, "--erase-data")
     if is_last:
         year.start_over(site, [("reset", "--erase-data")])
@@ -226,7 +226,7 @@ def fail_power(year, _site):
 def _damage(year, site, path, image=None):
     """Replaces a directory of a machine with an old image, or with nothing."""
     year.driver.kill(site)
-    year.model.damaged.add(site.name)
+    year.model.degraded.add(site.name)
     shutil.rmtree(path, ignore_errors=True)
     if image is not None and image.exists():
         shutil.copytree(image, path)

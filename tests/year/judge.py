@@ -153,7 +153,7 @@ class Year:
     def console(self):
         """Returns a machine on which the operator would run a command for the whole cluster."""
         running = [each for each in self.voters or self.sites if self.driver.is_running(each)]
-        sound = [each for each in running if each.name not in self.model.damaged]
+        sound = [each for each in running if each.name not in self.model.degraded]
         return self.rng.choice(sound or running or self.sites)
 
     def is_voter(self, site):
@@ -198,7 +198,7 @@ class Year:
 
     def can_spare(self, site, *, or_is_last=False):
         """Returns whether a machine may lose its files now, without a permanent quorum loss."""
-        if self.model.damaged or not self.is_healthy():
+        if self.model.degraded or not self.is_healthy():
             return False
         if self.members == [site]:
             # A machine that has not learnt of its removal would be left without its cluster.
@@ -292,7 +292,7 @@ class Year:
             self.driver.sleep(2.0 * (1 + number))
         else:
             raise ViolationError(f"the cluster does not heal: {problems or self._listed}")
-        self.model.damaged.clear()
+        self.model.degraded.clear()
         self.is_healing = False
         self.is_calm = True
 

@@ -54,7 +54,7 @@ class Model:
         self.is_member = defaultdict(lambda: Belief(False), {founder: Belief(True)})
         self.removed_at = {}
         """For a machine that is surely no member, the number of writes that it may know."""
-        self.damaged = set()
+        self.degraded = set()
         """The machines that have lost something that only a quorum can give back."""
         self.settings = defaultdict(lambda: Belief(None))
         """The cluster's settings by name. None stands for the default."""

@@ -71,7 +71,7 @@ def _bring_back(year, site, others):
 
     # Until a running machine hears of the recovery, it accepts writes, whose loss the plan names.
     has_spread = year.wait_until(lambda: not any(map(serves_old_data, others)))
-    require(has_spread, "a machine goes on serving beside the recovered one")
+    require(has_spread, "a machine continues to serve beside the recovered one")
     for each in year.rng.sample(others, len(others)):
         year.driver.sleep(year.rng.choice((0.0, 0.0, 3.0, 20.0)))
         year.write(site)

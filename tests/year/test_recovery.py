@@ -219,7 +219,7 @@ def test_stray_restore_does_not_retire_a_cluster_that(reason):
 
 
 @pytest.mark.parametrize("is_moved", [False, True])
-def test_recovery_key_that_leaves_with_its_machine_retires_nobody(is_moved):
+def test_recovery_key_that_leaves_with_its_machine_retires_no_member(is_moved):
     def script(year, m1, m2, m3):
         key = shutil.copy(m1.pki / "recovery.key", year.new_directory())
         if is_moved:

@@ -141,9 +141,10 @@ def _create_cluster(
     host.echo(f"Created a cluster with mutual TLS and authentication: {settings['name']} at {url}")
     report_files(machine, settings)
     host.echo(f"  recovery key   {key_file}")
+    caution = " The previous key opens only the earlier backups." if has_previous_key else ""
     host.echo(
         "Move the recovery key away now. With it, a backup also brings back the certificates. "
-        f"{WHERE_TO_KEEP}." + " The previous key opens only the earlier backups." * has_previous_key
+        f"{WHERE_TO_KEEP}.{caution}"
     )
     machine.write_context(state, [url])
     machine.write_config(settings)

@@ -453,7 +453,7 @@ def recovery_key(session: CommandSession, args: tuple[str, ...]) -> None:
         raise CommandError(f"{path} already exists: choose another name")
     methods.call(session, methods.LIST, pb.ListRequest())
     key = SecretKey.generate()
-    # The file comes first, so that the cluster never seals to a key that nobody has.
+    # The file comes first, so that the cluster never seals to a key that the operator lacks.
     key.write(path, RECOVERY_KEY_PURPOSE)
     try:
         methods.call(session, methods.SET_RECOVERY_KEY, key.public())

@@ -191,7 +191,7 @@ class PkiExtension(Extension):
         self._tasks.start(self._commit())
 
     def _poll_now(self) -> None:
-        """A member that was cut off serves again now, and may have missed grants."""
+        """Polls as soon as there is a leader: a member that was cut off may have missed grants."""
         if self._node.replica.leader and self._poll_task.is_running:
             self._synced_for = None
             self._poll_task.start()

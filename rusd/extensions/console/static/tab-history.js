@@ -1,4 +1,4 @@
-// Keeps the URLs of a login, which may name keys, from whoever uses the tab next.
+// Keeps the URLs of a login, which may name keys, from the tab's next user.
 
 import { login } from './session.js';
 
