@@ -152,9 +152,10 @@ class ClusterStatusService:
 
     async def _encode_members(self) -> bytes:
         members = sorted(self._membership.members.values(), key=lambda member: member.ID)
+        # The level is read first, so that no countdown to finalization is older than the level.
+        level = self._feature_level.number
         states = await asyncio.gather(*map(self._fetch_member_state, members))
         alarms = self._maintenance.alarms_that_stop_writes()
-        level = self._feature_level.number
         release = newest_version([rusd.__version__, *[state.rusd_version for state in states]])
         # Starting a member that does not respond is a step only if other steps follow it.
         responding = [state for state in states if state.HasField("status")]

@@ -110,3 +110,6 @@ async def test_upgraded_leader_reports_when_it_finalizes(tmp_path: Path) -> None
         await until(lambda: member.jobs.upgrade_finalizer.remaining_s, "the countdown")
         (state,) = (await member.request(MembersRequest())).members
         assert round(state.report.finalizes_in / 3600) == 10
+        await member.jobs.upgrade_finalizer.finalize()
+        (state,) = (await member.request(MembersRequest())).members
+        assert state.report.finalizes_in == 0, "a countdown would promise a rollback"
