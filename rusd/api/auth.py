@@ -43,9 +43,11 @@ from rusd.pb import login_pb2
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime.fair_semaphore import FairSemaphore
 from rusd.runtime.log import Logger
+from rusd.runtime.replicated_rules import LOGIN_TIME_LEVEL
 from rusd.runtime.tasks import BackgroundTasks, run_steps
 from rusd.statemachine.apply_auth import AuthApplier
 from rusd.statemachine.entry import RequestKind
+from rusd.statemachine.feature_level import FeatureLevel
 from rusd.wire.address import client_network
 from rusd.wire.credentials import MAX_ANONYMOUS_REQUEST_BYTES
 from rusd.wire.grpc import Code, Status
@@ -83,14 +85,19 @@ class AuthService:
         availability: RoleAvailability,
         auth_applier: AuthApplier,
         hasher: PasswordHasher,
+        level: FeatureLevel,
+        time: Callable[[], float],
         log: Logger,
     ) -> None:
+        """`time` returns the Unix time."""
         self._proposer = proposer
         self._pipeline = pipeline
         self._auth_applier = auth_applier
         self._availability = availability
         self._auth_store = auth_applier.store
         self._hasher = hasher
+        self._level = level
+        self._time = time
         self._log = log
         self._tasks = BackgroundTasks()
         self._waiting_login_bytes = 0
@@ -373,7 +380,8 @@ class AuthService:
             return
         is_outdated = self._availability.are_passwords_outdated
         secret = new_secret(revision if is_outdated else 0, is_for_console=is_for_console)
-        login = TokenRecord(name, secret_digest(secret), sha256(hashed).digest())
+        time = self._time() if self._level.number >= LOGIN_TIME_LEVEL else 0.0
+        login = TokenRecord(name, secret_digest(secret), sha256(hashed).digest(), time)
         responder = _LoginResponder(caller, secret, is_hash_outdated=is_outdated)
         self._proposer.propose(RequestKind.AUTHENTICATE, login.encode(), login, responder, tag)
 

@@ -10,6 +10,9 @@ change it.
 
 The secret of a web console's token begins with `console-`, which the SHA-256 covers as well. A
 logout ends all such tokens of its user, because each member's console has a login of its own.
+
+Each member expires a token by its own clock. One that was paused or cut off applies a login late,
+so the log has the time of the login, and the token gets only the rest of its TTL (`login_age_s`).
 """
 
 import re
@@ -45,6 +48,9 @@ removing them all at once would stall the event loop.
 """
 
 _RECORD_HEADER: Final = Struct(">32s32s")
+_RECORD_TIME: Final = Struct(">d")
+_TIME_SEPARATOR: Final = b"\xff"
+"""Ends the user's name in a record with a time. UTF-8 never has this byte."""
 
 _TokenKey: TypeAlias = tuple[bytes, int]
 """The digest of a token's secret, and the log index of its login."""
@@ -68,25 +74,29 @@ class TokenRecord(NamedTuple):
     """SHA-256 of the token's secret."""
     password_hash_digest: bytes
     """SHA-256 of the password hash that the login was checked against."""
+    time: float = 0.0
+    """The Unix time of the login, by the proposing member's clock; 0 below `LOGIN_TIME_LEVEL`."""
 
     def encode(self) -> bytes:
         """Serializes the record for a log entry."""
-        return (
-            _RECORD_HEADER.pack(self.secret_digest, self.password_hash_digest) + self.user.encode()
-        )
+        header = _RECORD_HEADER.pack(self.secret_digest, self.password_hash_digest)
+        time = _TIME_SEPARATOR + _RECORD_TIME.pack(self.time) if self.time else b""
+        return header + self.user.encode() + time
 
     @classmethod
     def decode(cls, message: bytes) -> "TokenRecord":
         """Parses a record that `encode` serialized."""
         secret_hash, password_hash_digest = _RECORD_HEADER.unpack_from(message)
-        return cls(message[_RECORD_HEADER.size :].decode(), secret_hash, password_hash_digest)
+        user, has_time, packed = message[_RECORD_HEADER.size :].partition(_TIME_SEPARATOR)
+        time = _RECORD_TIME.unpack(packed)[0] if has_time else 0.0
+        return cls(user.decode(), secret_hash, password_hash_digest, time)
 
 
 class SavedTokens(NamedTuple):
     """The content of `SimpleTokens`, in types that JSON has."""
 
     tokens: list[tuple[str, int, str, float]]
-    """Each token's digest in hex, log index, user and remaining seconds, in order of expiry."""
+    """Each token's digest in hex, log index, user and remaining seconds, in order of use."""
     logouts: dict[str, int]
 
     @classmethod
@@ -174,11 +184,13 @@ class SimpleTokens:
         self._max_tokens = plan_memory().min_share_bytes // _TOKEN_BYTES
         self._ttl = ttl
         self._tokens: OrderedDict[_TokenKey, tuple[str, float]] = OrderedDict()
-        """The user and the expiry time of each token, in order of expiry."""
+        """The user and the expiry time of each token, the least recently used one first."""
         self._keys_by_user: dict[str, OrderedDict[_TokenKey, None]] = {}
         """The keys of `_tokens` for each user who has any, in the same order."""
         self._logouts: dict[str, int] = {}
         """The log index of the last logout of each user who has had tokens ever since."""
+        self.age_of: Callable[[TokenRecord], float] = lambda _: 0.0
+        """Returns the `login_age_s` of a login that is being applied."""
 
     def resolve(self, token: str) -> AuthIdentity:
         secret, dot, text = token.partition(".")
@@ -206,7 +218,7 @@ class SimpleTokens:
     def add(self, login: TokenRecord, index: int) -> None:
         now = self._clock()
         key = (login.secret_digest, index)
-        self._tokens[key] = (login.user, now + self._ttl)
+        self._tokens[key] = (login.user, now + self._ttl - self.age_of(login))
         self._keys_by_user.setdefault(login.user, OrderedDict())[key] = None
         for _ in range(_MAX_PURGED_PER_LOGIN):
             oldest, (_user, expires_at) = next(iter(self._tokens.items()))
@@ -258,6 +270,16 @@ class SimpleTokens:
         self._tokens.clear()
         self._keys_by_user.clear()
         self._logouts.clear()
+
+
+def login_age_s(login: TokenRecord, now: float, current_until: float) -> float:
+    """Returns how long ago a login was made that a member applies at the Unix time `now`.
+
+    The member had every committed entry at its own time `current_until`, so the login is no older
+    than that. A difference between the clocks therefore affects only a member that was behind, and
+    only by the time for which it was.
+    """
+    return max(0.0, now - max(login.time, current_until)) if login.time else 0.0
 
 
 def new_secret(auth_revision: int = 0, *, is_for_console: bool = False) -> str:

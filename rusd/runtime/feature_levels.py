@@ -50,6 +50,7 @@ FEATURE_MIN_LEVELS: Final[Mapping[str, int]] = {
     "row auth_valid_since/": 4,
     "entry SETTING": 4,
     "entry LOG_OUT": 4,
+    "rule LOGIN_TIME_LEVEL": 4,
     # `rusd recover` writes these two fields at any level, because it forces a new cluster.
     "field rusdmembership.Resolution.recovery_time_us": 4,
     "field rusdmembership.Superseded.is_recovery": 4,

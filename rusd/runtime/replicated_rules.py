@@ -67,6 +67,8 @@ REQUESTS_OUTLIVE_AUTH_CHANGES_LEVEL = 4
 """From this feature level on, a request that is in flight during a change to users or roles is
 judged by the permissions at the time it is applied (`AuthStore.check_revision`).
 """
+LOGIN_TIME_LEVEL = 4
+"""From this feature level on, the log has the time of each login (`TokenRecord.time`)."""
 
 # Limits on prefix quotas.
 

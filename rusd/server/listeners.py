@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from rusd.api.http.debug_vars import debug_vars_handler
 from rusd.api.http.router import HttpRouter, handle_version
-from rusd.auth.simple_tokens import DEFAULT_TOKEN_TTL_S, SimpleTokens
+from rusd.auth.simple_tokens import DEFAULT_TOKEN_TTL_S, SimpleTokens, login_age_s
 from rusd.auth.token_provider import TokenProviderFactory
 from rusd.config import Config
 from rusd.runtime.log import Logger
@@ -64,6 +64,10 @@ class Listeners:
         self._log = log
         replica = member.consensus.replica
         self._tokens = tokens.create(member.storage.auth_store, lambda: replica.applied_index)
+        if isinstance(self._tokens, SimpleTokens):
+            self._tokens.age_of = lambda login: login_age_s(
+                login, member.environment.time(), member.jobs.revision_times.current_until
+            )
         self._resume_tokens()
         self._tracing = tracing
         self._fd_budget = FdBudget(log)

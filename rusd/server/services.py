@@ -280,6 +280,8 @@ class Services:
                 consensus.availability,
                 storage.auth_applier,
                 self.password_hasher,
+                storage.feature_level,
+                self._member.environment.time,
                 self._log,
             ).rpcs(),
             *self.prefix_quotas.rpcs(),

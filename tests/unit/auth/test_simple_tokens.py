@@ -12,6 +12,7 @@ from rusd.auth.simple_tokens import (
     SimpleTokens,
     TokenAheadError,
     TokenRecord,
+    login_age_s,
     login_revision,
     new_secret,
     secret_digest,
@@ -191,6 +192,21 @@ def test_token_secret_is_never_stored() -> None:
 def test_token_record_round_trips(user: str, letters: bytes, checked: bytes) -> None:
     login = TokenRecord(user, letters, checked)
     assert TokenRecord.decode(login.encode()) == login
+    timed = login._replace(time=1_800_000_000.5)
+    assert TokenRecord.decode(timed.encode()) == timed
+
+
+@pytest.mark.parametrize(
+    ("time", "current_until", "age_s"),
+    [
+        pytest.param(4600, 4000, 400, id="missed"),
+        pytest.param(1000, 4999, 1, id="from a slow clock"),
+        pytest.param(9000, 4000, 0, id="from a fast clock"),
+        pytest.param(0, 4000, 0, id="without a time"),
+    ],
+)
+def test_login_is_no_older_than_the_members_lag(time, current_until, age_s) -> None:
+    assert login_age_s(TokenRecord("a", b"", b"", time), 5000, current_until) == age_s
 
 
 @example("\ud800.7")
@@ -208,6 +224,7 @@ def test_token_secret_carries_the_auth_revision_of_the_login(revision: int) -> N
 
 def test_token_record_encoding_is_stable() -> None:
     assert TokenRecord("a", b"s" * 32, b"p" * 32).encode() == b"s" * 32 + b"p" * 32 + b"a"
+    assert TokenRecord("a", b"", b"", 2.0).encode() == bytes(64) + b"a\xff\x40" + bytes(7)
 
 
 def test_simple_tokens_cannot_be_signed() -> None:
