@@ -108,6 +108,10 @@ class AuthStore:
         """Listeners that `delete_user` calls at once, because the name may soon be another user's.
         They must not raise.
         """
+        self.on_user_added: list[Callable[[str, int], None]] = []
+        """Like `on_user_deleted`, for `add_user`. They also get an auth revision that is not before
+        the last restore, and since which every change is known; 0 if there is none.
+        """
         self.on_permissions_changed: list[Callable[[Container[str]], None]] = []
         """Listeners called, after those of `on_change`, with the names of the users whose
         permissions may have changed. They are not called for a change that affects no user.
@@ -332,7 +336,10 @@ class AuthStore:
             raise errors.UserEmptyError
         if name in self._users:
             raise errors.UserAlreadyExistsError
-        return self._put_users([User(name=name.encode(), password=password_hash, options=options)])
+        rows = self._put_users([User(name=name.encode(), password=password_hash, options=options)])
+        for listener in self.on_user_added:
+            listener(name, self._valid_since.get(_ALL_USERS, 0))
+        return rows
 
     def delete_user(self, name: str) -> RowWrites:
         """Deletes a user. The root user cannot be deleted while auth is enabled."""

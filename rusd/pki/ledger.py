@@ -17,6 +17,7 @@ log, so that a member without data knows them, and no restore takes one back.
 4. A machine's records name its `Place`, which follows the member through a rejoin, a move and a
    restore. Each member that applies the member's removal revokes them. So does a join at the same
    address. Likewise, each member that applies a user's deletion revokes that user's records.
+   Those of a user that a restore has lost are revoked when a user of that name is created.
 5. A machine that has lost its place otherwise, as in a forced new cluster, is *unlisted*. It is not
    admitted, but that is never stored or spread, because an operator may yet choose its history, or
    invite it back with `rusd conflict resolve`.

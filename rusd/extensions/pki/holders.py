@@ -33,6 +33,7 @@ class HolderTracker:
         self._on_revoked = on_revoked
         state.membership.on_retired.append(self._revoke_member)
         state.auth_store.on_user_deleted.append(self._revoke_user)
+        state.auth_store.on_user_added.append(self._revoke_lost_user)
         # After a restore at another address, only the machine itself knows which member it is.
         keeper.place = pb.Place(member_id=state.membership.local_id, peer_url=peer_url)
         for record in self._machine_records():
@@ -166,8 +167,15 @@ class HolderTracker:
             )
         )
 
+    def _revoke_lost_user(self, name: str, known_since: int) -> None:
+        """Ends the certificates of an earlier user of that name, whom a restore has lost.
+
+        The restore itself leaves them alone, because another one may bring that user back.
+        """
+        # Safety: `rusd cert issue` gets the new user's certificate before it creates that user.
+        self._revoke(lambda x: pki.belongs_to(x, name) and x.auth_revision < known_since)
+
     def _revoke(self, is_held: Callable[[pb.Record], bool]) -> None:
-        self._ledger.revoke(
-            [each.serial for each in self._ledger.records.values() if is_held(each)]
-        )
-        self._on_revoked()
+        if held := [each.serial for each in self._ledger.records.values() if is_held(each)]:
+            self._ledger.revoke(held)
+            self._on_revoked()
