@@ -1,7 +1,7 @@
 """The guards and the crashes of `rusd recover` and `rusd init --from`, on simulated machines."""
 
 import shutil
-from contextlib import contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from itertools import count
 from unittest.mock import AsyncMock, patch
 
@@ -9,7 +9,10 @@ import pytest
 
 pytest.importorskip("rusd.extensions.pki")
 
+from rusd.backup.reader import BackupReader
+from rusd.backup.salvage import salvage
 from rusd.cli.setup import recovering
+from rusd.cli.setup.machine import Machine
 from rusd.client import methods
 from rusd.config.machine import read_machine
 from rusd.extensions.pki.sync import LedgerSync
@@ -18,6 +21,8 @@ from rusd.node.errors import TimedOutError
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.machine_pb2 import MachineRecord
 from rusd.pki.recovery_key import SecretKey
+from rusd.statemachine.membership import Membership
+from rusd.storage.engine import Engine
 from tests.sim.runner import ignore_killed_coroutines
 from tests.year import actions
 from tests.year.judge import Year
@@ -111,6 +116,50 @@ def test_bad_backup_or_full_disk_changes_nothing(tmp_path):
     play(script, 1)
 
 
+def test_salvaged_snapshot_without_members_is_recovered_with_a_caution(tmp_path):
+    def script(year, m1):
+        save_snapshot(year, m1)
+        year.driver.kill(m1)
+        with closing(Engine(m1.data / "member")) as engine:
+            for name, _ in Membership.load(engine.tables.state).rows():
+                engine.tables.state.delete(name)
+            engine.flush()
+        salvage(m1.data, "", tmp_path / "salvaged", lambda *_: nullcontext(lambda _: None))
+        with BackupReader(tmp_path / "salvaged") as salvaged:
+            assert salvaged.former_members() == (set(), set())
+        outcome = recover(year, m1, tmp_path / "salvaged")
+        assert "may be from another cluster" in outcome.stdout, outcome.stderr
+        assert keys(year, m1) == set(year.snapshot.writes)
+
+    play(script, 1)
+
+
+def test_certificate_of_a_lost_user_does_not_return_with_the_name():
+    def script(year, m1):
+        def works(credential):
+            request = rpc.RangeRequest(key=b"year/")
+            return year.driver.call(m1, methods.RANGE, request, credential.files) is not None
+
+        actions.issue(year, m1, "kept")
+        save_snapshot(year, m1)
+        actions.issue(year, m1, "lost")
+        assert recover(year, m1, year.snapshot.path).ok
+        assert year.wait_until(lambda: year.write(m1))
+        assert year.rusd(m1, "ctl", "user", "add", "lost", "--no-password").ok
+        assert year.rusd(m1, "ctl", "user", "grant-role", "lost", "root").ok
+        # This command issues the certificate before it creates the user.
+        actions.issue(year, m1, "new")
+        assert list(map(works, year.model.credentials[-3:])) == [True, False, True]
+        actions.issue(year, m1, "lost")
+        # The restart applies the creation of the users again.
+        year.driver.kill(m1)
+        year.driver.start(m1)
+        assert year.wait_until(lambda: year.write(m1))
+        assert list(map(works, year.model.credentials[-4:])) == [True, False, True, True]
+
+    play(script, 1)
+
+
 def test_recovery_is_repeated_after_a_crash_at_each_step():
     def script(year, m1):
         save_snapshot(year, m1)
@@ -182,11 +231,32 @@ def test_restore_changes_nothing_on_bad_input_and_is_repeated_after_a_crash(tmp_
                 outcome = year.driver.run_command(new, plain, None)
                 assert new.config_file.exists() or "was interrupted" in outcome.stderr
             assert restore().ok
+            assert quarantines(new) == [0]
             assert keys(year, new) == set(year.snapshot.writes)
             assert (new.pki / "client-ca.crt").read_text() == (m1.pki / "client-ca.crt").read_text()
             year.driver.kill(new)
             shutil.rmtree(new.home)
         assert step > 10
+
+    play(script, 1)
+
+
+@pytest.mark.parametrize(("is_same", "count"), [(True, 0), (False, 1)])
+def test_repeated_restore_keeps_the_first_copy_only_if_it_differs(is_same, count):
+    def script(year, m1):
+        new = year.sites[1]
+        save_snapshot(year, m1)
+        path = year.snapshot.path
+        assert year.write(m1)
+        save_snapshot(year, m1)
+        year.driver.kill(m1)
+        words = init_from_words(new, path, year.model.recovery_keys[0])
+        with patch.object(Machine, "write_config", side_effect=OSError(28, "No space")):
+            assert not year.driver.run_command(new, words, None).ok
+        if not is_same:
+            shutil.copy(year.snapshot.path, path)
+        assert year.driver.run_command(new, words, None).ok
+        assert quarantines(new) == [count]
 
     play(script, 1)
 

@@ -37,7 +37,7 @@ from rusd.cli.setup.recovery_plan import (
     refuse_outsider,
 )
 from rusd.cli.setup.recovery_sources import Backup, open_file, open_point
-from rusd.cli.setup.stored_data import verify_data
+from rusd.cli.setup.stored_data import is_unused_copy, verify_data
 from rusd.config import Config
 from rusd.membership.probe import sorted_peer_urls
 from rusd.membership.resolution import write_pending_resolution
@@ -277,7 +277,7 @@ def commit(machine: Machine, config: Config, staged: StagedRestore, *, has_data:
         if has_data:
             source = source.parent
             target = target.parent
-            _quarantine(machine, config)
+            _quarantine(machine, config, staged)
         if has_data and config.wal_dir:
             for path in list_directory(staged.wal_dir):
                 path.rename(Path(config.wal_dir, path.name))
@@ -287,7 +287,7 @@ def commit(machine: Machine, config: Config, staged: StagedRestore, *, has_data:
         sync_directory(target.parent)
 
 
-def _quarantine(machine: Machine, config: Config) -> None:
+def _quarantine(machine: Machine, config: Config, staged: StagedRestore) -> None:
     """Leaves the data directory without `member`, and --wal-dir without a WAL."""
     data_dir = Path(config.data_dir)
     member_dir = data_dir / "member"
@@ -296,9 +296,17 @@ def _quarantine(machine: Machine, config: Config) -> None:
     # Safety: only a directory without a database, a WAL or a backup may be deleted below.
     has_content = any(list_directory(x) for x in list_directory(member_dir) if is_directory(x))
     if has_content or separate_wal_segments(config.wal_dir):
+        is_redundant = is_unused_copy(config, staged)
         directory = move_to_quarantine(data_dir, config.wal_dir, machine.host.time())
-        read = format_command("rusd ctl diff", flags={"snapshot": directory})
-        machine.host.echo(f"Moved the data to quarantine. `{read}` compares it with the cluster.")
+        # Safety: only the copy that an interrupted run of the same command has left may be deleted.
+        if is_redundant:
+            for parent in filter(None, (config.data_dir, config.wal_dir)):
+                shutil.rmtree(Path(parent, directory.name))
+        else:
+            read = format_command("rusd ctl diff", flags={"snapshot": directory})
+            machine.host.echo(
+                f"Moved the data to quarantine. `{read}` compares it with the cluster."
+            )
     _give_to_member(machine, *quarantine_dirs(data_dir))
     if config.wal_dir:
         _give_to_member(machine, *quarantine_dirs(Path(config.wal_dir)))

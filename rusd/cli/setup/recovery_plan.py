@@ -123,7 +123,8 @@ def refuse_outsider(machine: Machine, situation: Situation) -> None:
 def refuse_foreign(situation: Situation, backup: Backup) -> None:
     """Safety: another cluster's keys and users would replace this one's.
 
-    A snapshot has no cluster ID, but it lists all members that its cluster has ever had.
+    A snapshot has no cluster ID, but it lists all members that its cluster has ever had. A salvaged
+    one may have lost that list, and the plan then leaves the question to the operator.
     """
     ids, urls = backup.reader.former_members()
     known_urls = {
@@ -132,7 +133,7 @@ def refuse_foreign(situation: Situation, backup: Backup) -> None:
     }
     # Without its data, a machine knows only the latest IDs, which may all be newer than the backup.
     is_at_known_urls = not situation.stored.membership.members and not known_urls.isdisjoint(urls)
-    if ids.isdisjoint(situation.known_ids) and not is_at_known_urls:
+    if ids and ids.isdisjoint(situation.known_ids) and not is_at_known_urls:
         raise CommandError(
             f"{backup.name} is from another cluster, and nothing was changed. To copy its keys, "
             "run `rusd ctl restore --snapshot`; otherwise see docs/operations/backup.md"
@@ -194,6 +195,8 @@ def describe_plan(situation: Situation, backup: Backup | None, end: Position | N
             + (f": {', '.join(newer)}." if newer else ", if there are any.")
         )
         lines += (f"LOST: {each}." for each in backup.losses)
+        if not backup.reader.former_members()[0]:
+            lines.append("Caution: the backup lists no members, so it may be from another cluster.")
         lines.append("This machine's data moves to quarantine. Certificates and settings stay.")
         lines += [f"{backup.advice}."] if backup.advice else []
     elif situation.stored.membership.cluster_id != situation.identity.cluster_id:

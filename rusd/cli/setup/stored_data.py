@@ -24,6 +24,7 @@ from rusd.storage.datadir import current_database, has_database_directory, wal_d
 from rusd.storage.engine import open_read_only, open_state_table
 from rusd.storage.errors import CorruptWalError
 from rusd.storage.quarantine import quarantine_dirs
+from rusd.storage.restore_staging import StagedRestore
 
 T = TypeVar("T")
 
@@ -96,6 +97,19 @@ class StoredData:
         state.position.CopyFrom(encode_position(history.position(applied)))
         state.revision = metadata.revision
         return cls("", state, history, membership, settings)
+
+
+def is_unused_copy(config: Config, staged: StagedRestore) -> bool:
+    """Returns whether the data directory has a restore of the same backup as `staged`, and no log
+    entry since. The ID of a restore's first epoch is a digest of its data.
+    """
+    try:
+        present = StoredData._read_database(Path(config.data_dir), "", config.wal_dir)
+    except (OSError, CorruptWalError):
+        return False
+    return (
+        present.state == StoredData._read_database(staged.directory, "", str(staged.wal_dir)).state
+    )
 
 
 def verify_data(data_dir: Path) -> None:
