@@ -12,7 +12,7 @@ from rusd.api.method_permissions import Access
 from rusd.api.parked_call import ParkedCall
 from rusd.auth.errors import AuthError, InvalidAuthTokenError
 from rusd.auth.permissions import IntervalSet
-from rusd.auth.simple_tokens import CONSOLE_PREFIX, TokenAheadError, login_revision
+from rusd.auth.simple_tokens import TokenAheadError, login_revision
 from rusd.auth.store import AuthIdentity
 from rusd.auth.token_cache import TokenCache
 from rusd.node.read_barrier import ReadBarrier, ReadScope
@@ -125,16 +125,12 @@ class StreamIdentity:
         """Reports to the audit log that a protobuf request on the stream was denied."""
         self._authenticator.report_denial(self._stream, error, request, self.user_name)
 
-    @property
-    def has_token(self) -> bool:
-        """Whether the stream authenticates with a token rather than a client certificate."""
-        return _token_of(self._stream.head) is not None
-
-    @property
-    def has_console_token(self) -> bool:
-        """Whether the stream authenticates with a token that a logout of its user ends."""
-        token = _token_of(self._stream.head) or b""
-        return token.removeprefix(_BEARER_PREFIX).startswith(CONSOLE_PREFIX.encode())
+    def has_token(self, prefix: str) -> bool:
+        """Returns whether the stream authenticates with a token that begins with `prefix`, rather
+        than with another one or with a client certificate.
+        """
+        token = _token_of(self._stream.head)
+        return token is not None and token.removeprefix(_BEARER_PREFIX).startswith(prefix.encode())
 
 
 class Authenticator:

@@ -3,6 +3,7 @@
 import asyncio
 from collections import Counter
 from collections.abc import Container, Iterable, Iterator
+from functools import partial
 from heapq import nlargest
 from itertools import chain, islice
 from typing import Final
@@ -16,6 +17,7 @@ from rusd.api.memory_pool import MemoryPool
 from rusd.api.method_permissions import Access
 from rusd.api.rpc import Audit, Rpc, Streaming
 from rusd.auth.errors import AuthError, PermissionDeniedError
+from rusd.auth.simple_tokens import CONSOLE_PREFIX
 from rusd.mvcc.store.encoding import signed_varint
 from rusd.mvcc.store.errors import BackendError, CorruptBackendError
 from rusd.mvcc.store.keyspace import Keyspace
@@ -82,7 +84,9 @@ class WatchService:
         self.streams: set[WatchStream] = set()
         authenticator.store.on_permissions_changed.append(self._recheck_permissions)
         authenticator.store.on_user_invalidated.append(self._on_tokens_revoked)
-        authenticator.store.on_logout.append(self._on_logout)
+        authenticator.store.on_logout.append(
+            partial(self._on_tokens_revoked, prefix=CONSOLE_PREFIX)
+        )
         self._progress_interval_s = progress_interval
         self._loop = asyncio.get_running_loop()
         self._loop.call_later(progress_interval, self._notify_progress)
@@ -122,10 +126,6 @@ class WatchService:
             for stream in _streams_of_heaviest_connection(self.streams):
                 stream.stop(errors.TOO_MANY_WATCHERS)
 
-    def _on_logout(self, user: str) -> None:
-        for stream in list(self.streams):
-            stream.on_logout(user)
-
     def _open_stream(self, stream: ServerStream) -> "WatchStream":
         opened = WatchStream(self, stream)
         self.streams.add(opened)
@@ -138,10 +138,10 @@ class WatchService:
         for stream in list(self.streams):
             stream.recheck_permissions(users)
 
-    def _on_tokens_revoked(self, user: str) -> None:
-        """Ends the streams of a user whose tokens were revoked."""
+    def _on_tokens_revoked(self, user: str, prefix: str = "") -> None:
+        """Ends the streams of a user whose tokens that begin with `prefix` were revoked."""
         for stream in list(self.streams):
-            stream.on_tokens_revoked(user)
+            stream.on_tokens_revoked(user, prefix)
 
     def _notify_progress(self) -> None:
         self._loop.call_later(self._progress_interval_s, self._notify_progress)
@@ -342,14 +342,9 @@ class WatchStream:
         except AuthError:
             self.stop(errors.LOGIN_EXPIRED)
 
-    def on_tokens_revoked(self, user: str) -> None:
-        """Ends the stream if it authenticated with a token of `user`, whose tokens were revoked."""
-        if self._user.user_name == user and self._user.has_token:
-            self.stop(errors.LOGIN_EXPIRED)
-
-    def on_logout(self, user: str) -> None:
-        """Ends the stream if it authenticated with a console token that `user` has just ended."""
-        if self._user.user_name == user and self._user.has_console_token:
+    def on_tokens_revoked(self, user: str, prefix: str) -> None:
+        """Ends the stream if it authenticated with a token of `user` that begins with `prefix`."""
+        if self._user.user_name == user and self._user.has_token(prefix):
             self.stop(errors.LOGIN_EXPIRED)
 
     # --- `WatchSink`, called by the watch hub to deliver events ------------------------------

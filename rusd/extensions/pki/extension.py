@@ -12,13 +12,14 @@ from rusd.config import Config
 from rusd.diagnosis.findings import Finding
 from rusd.diagnosis.problems import Problem
 from rusd.extensions.pki.expiry import IssuedExpiry
+from rusd.extensions.pki.foreign_records import copy_records
 from rusd.extensions.pki.holders import HolderTracker
 from rusd.extensions.pki.keeper import StateKeeper
 from rusd.extensions.pki.key_custody import KeyCustody
 from rusd.extensions.pki.service import PkiService
 from rusd.extensions.pki.shared_trust import SharedTrustFollower
 from rusd.extensions.pki.succession import NOTICE_INTERVAL_S, NoticeSender
-from rusd.extensions.pki.sync import LedgerSync, RetryLaterError
+from rusd.extensions.pki.sync import LedgerSync
 from rusd.node.environment import REAL_ENVIRONMENT, Environment
 from rusd.pb import pki_pb2 as pb
 from rusd.pki import state as pki
@@ -97,7 +98,7 @@ class PkiExtension(Extension):
         hooks.seal = keeper.seal
         hooks.seal_version = lambda: ledger.version if ledger.cas.recovery_key.version else 0
         hooks.time_of_notice = self._custody.time_of_notice
-        hooks.copy_records = self._copy_records
+        hooks.copy_records = partial(copy_records, ledger, sync)
         hooks.client_names = lambda: [common_name(x.leaf) for x in self._tls.client_connections()]
         call_peer = partial(environment.call_peer, dials_revoked=True)
         self._notices = NoticeSender(ledger, state.membership, call_peer)
@@ -166,26 +167,6 @@ class PkiExtension(Extension):
     async def _send_notices(self) -> None:
         if self.ledger.cas.successions:
             await self._notices.send()
-
-    async def _copy_records(self, listed: pb.ListResponse) -> None:
-        ledger = self.ledger
-        clients = [x for x in listed.records if x.kind in pki.CLIENT_KINDS]
-        # After a switchover, the source also lists the certificates that it has copied from here.
-        ledger.revoke(each.serial for each in clients if each.is_revoked)
-        issuers = {*listed.issuers, *(each.issuer for each in clients)}
-        issuers.difference_update(pki.issuer_names(ledger.cas))
-        copies = [each for each in clients if each.issuer in issuers]
-        for record in copies:
-            record.kind = pb.Record.FOREIGN
-        cas = ledger.cas.generations
-        ledger.merge(pb.State(generations=cas, foreign_issuers=issuers, records=copies))
-        # Safety: the source drops the records of a CA that it has retired.
-        foreign = [each for each in ledger.records.values() if each.kind == pb.Record.FOREIGN]
-        ledger.revoke(each.serial for each in foreign if each.issuer not in issuers)
-        try:
-            await self._sync.share()
-        except (PkiError, RetryLaterError) as error:
-            raise OSError(f"cannot store the source's certificates: {error}") from None
 
     def _commit_later(self) -> None:
         self._tasks.start(self._commit())
