@@ -5,9 +5,7 @@ arguments.
 """
 
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
 from functools import lru_cache, partial
-from math import inf
 from pathlib import Path
 from typing import Final
 
@@ -30,10 +28,10 @@ from rusd.node.role import ClusterRole
 from rusd.peers.keys import KeyRing
 from rusd.peers.transport import PeerTransport
 from rusd.raft.raw_node import RawNode
-from rusd.runtime.files import list_directory
 from rusd.runtime.metric_family import MetricFamily, gauge
 from rusd.runtime.shell import quote_word
 from rusd.statemachine.membership import Membership
+from rusd.storage.quarantine import quarantine_dirs
 from rusd.tls.errors import CA_RENEWAL_ADVICE
 from rusd.tls.listeners import TlsEndpoints
 
@@ -79,28 +77,17 @@ class MemberChecks(MemberJob):
 class CertificateChecks(Job):
     """Reports the expiry of the member's certificates, and TLS files that it cannot use."""
 
-    def __init__(self, config: Config, tls: TlsEndpoints) -> None:
+    def __init__(self, tls: TlsEndpoints) -> None:
         super().__init__()
         self._tls = tls
-        self._lifetime_s = inf
-        """The lifetime of the certificates that the member renews, which `rusd init` has fixed."""
-        if tls.expiry is not None and tls.expiry.self_renewed:
-            # Imported here because a member without TLS does not need the certificate libraries.
-            from rusd.pki.directory import PkiDirectory
-            from rusd.pki.state import PkiError
-
-            # The PKI's own finding reports an unusable file. The warnings then come early.
-            with suppress(OSError, PkiError):
-                self._lifetime_s = PkiDirectory(Path(config.pki_dir)).load().member_lifetime_s
 
     def finding_sources(self) -> list[FindingSource]:
         tls = self._tls
         if tls.expiry is None:
             return []
-        overdue = partial(tls.expiry.overdue, self._lifetime_s)
         return [
             partial(check_certificates, Problem.CERTIFICATE_EXPIRES, tls.expiry.expiring),
-            partial(check_certificates, Problem.RENEWAL_OVERDUE, overdue),
+            partial(check_certificates, Problem.RENEWAL_OVERDUE, tls.expiry.overdue),
             partial(check_tls_files, tls),
         ]
 
@@ -116,7 +103,7 @@ class CertificateChecks(Job):
             gauge(
                 "rusd_certificate_warning_seconds",
                 "How long before its expiry a certificate needs attention, by file.",
-                lambda: {} if expiry is None else expiry.warning_periods(self._lifetime_s),
+                lambda: {} if expiry is None else expiry.warning_periods(),
                 ("file",),
             ),
         ]
@@ -132,18 +119,13 @@ def check_history(raw: RawNode, membership: Membership, data_dir: Path) -> Itera
         yield divergence_finding(divergence, name, membership.local_id, data_dir)
 
 
-def _directories(config: Config) -> list[Path]:
-    return sorted({Path(each).absolute() for each in (config.data_dir, config.wal_dir) if each})
-
-
 def check_quarantine(config: Config) -> Iterator[Finding]:
     """Yields a `rusd doctor` warning for each quarantine directory, which holds a member's earlier
     data that was replaced, in the data directory and in `--wal-dir`.
     """
+    directories = {Path(each).absolute() for each in (config.data_dir, config.wal_dir) if each}
     try:
-        paths = [
-            path for each in _directories(config) for path in list_directory(each, "quarantine-*")
-        ]
+        paths = [path for each in directories for path in quarantine_dirs(each)]
     except OSError as error:
         raise IncompleteCheckError(DoctorCheck.QUARANTINE, str(error)) from None
     for path in sorted(paths):

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import UTC, datetime
+from math import inf
 from typing import Final
 
 from rusd.runtime.log import Logger
@@ -37,6 +38,8 @@ class CertExpiryMonitor:
         than 30 days, so `overdue` reports them, and `expiring` and the daily check do not.
         """
         self.self_renewed = frozenset(self_renewed)
+        self.lifetime_s = inf
+        """The lifetime of those certificates, which the extension that renews them sets."""
         self.issued: Callable[[], Mapping[str, float]] = dict
         """Returns when the next of the clients' certificates expire, by their descriptions. Only a
         member with `--pki-dir` knows them.
@@ -83,18 +86,18 @@ class CertExpiryMonitor:
                 when = f"expires in {days} days" if days >= 0 else "has expired"
                 yield file, f"the certificate {file} {when}", days < 0
 
-    def warning_periods(self, lifetime_s: float) -> dict[tuple[str, ...], float]:
+    def warning_periods(self) -> dict[tuple[str, ...], float]:
         """Returns for how many seconds before its expiry each certificate is reported, keyed as in
-        `expiry_times`. `lifetime_s` is the lifetime of the self-renewed ones.
+        `expiry_times`.
         """
         usual_s = _WARN_BEFORE_EXPIRY_DAYS * _SECONDS_PER_DAY
-        own_s = min(usual_s, _OVERDUE_FRACTION * lifetime_s)
+        own_s = min(usual_s, _OVERDUE_FRACTION * self.lifetime_s)
         return {(file,): own_s if file in self.self_renewed else usual_s for file in self._files}
 
-    def overdue(self, lifetime_s: float) -> Iterator[tuple[str, str, bool]]:
+    def overdue(self) -> Iterator[tuple[str, str, bool]]:
         """Like `expiring`, for the certificates that the member should have renewed by now."""
         now = datetime.now(UTC).timestamp()
-        periods = self.warning_periods(lifetime_s)
+        periods = self.warning_periods()
         for (file,), expires_at in self.expiry_times().items():
             if file in self.self_renewed and expires_at - now < periods[file,]:
                 has_expired = expires_at < now

@@ -77,6 +77,7 @@ class PkiExtension(Extension):
             tls.dialer.verifier.connections.key_rule = partial(self.ledger.status, port="peer")
         if tls.expiry is not None:
             tls.expiry.issued = self._expiry.expiry_times
+            tls.expiry.lifetime_s = self.ledger.cas.member_lifetime_s
 
     def attach(self, state: ReplicatedState, node: Node, environment: Environment) -> None:
         keeper = self._keeper

@@ -1,6 +1,7 @@
 """A member warns before its certificates expire."""
 
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -65,6 +66,7 @@ async def test_expiry_monitor_warns_daily_in_the_last_30_days(
 async def test_self_renewed_certificate_is_reported_only_once_its_renewal_is_overdue(
     tmp_path: Path, logs: CapturedLog, lifetime_days: int, remaining_days: float, period_days: int
 ) -> None:
+    pki_extension = pytest.importorskip("rusd.extensions.pki.extension")
     directory = PkiDirectory(tmp_path)
     state = pki.create_state(int(remaining_days * pki.DAY_S))
     state = directory.refresh(state, "m1", ["127.0.0.1"])
@@ -74,7 +76,13 @@ async def test_self_renewed_certificate_is_reported_only_once_its_renewal_is_ove
     flags = directory.server_flags() | {"pki-dir": ""} | dict.fromkeys(urls, "https://127.0.0.1:1")
     config = load([f"--{name}={value}" for name, value in flags.items()], {})
     config = config._replace(pki_dir=str(tmp_path))
-    checks = CertificateChecks(config, setup_tls(config, logs.log))
+    tls = setup_tls(config, logs.log)
+    # Otherwise the extension would renew the certificates.
+    with patch.object(PkiDirectory, "derive_files", return_value=[]):
+        extension = pki_extension.PkiExtension(config, logs.log)
+    extension.observe_tls(tls)
+    extension.close()
+    checks = CertificateChecks(tls)
     findings, _ = run_checks(checks.finding_sources())
     assert len(findings) == (2 if remaining_days < period_days else 0)
     assert all("was not renewed" in each.message for each in findings)
@@ -91,7 +99,7 @@ async def test_expired_self_renewed_certificate_is_reported_as_expired(
     own, other = files = certs.path("own.crt"), certs.path("server.crt")
     expiry = CertExpiryMonitor(files, list, logs.log, [own])
     message = f"the certificate {own} was not renewed, and has expired"
-    assert [each[1:] for each in expiry.overdue(3600)] == [(message, True)]
+    assert [each[1:] for each in expiry.overdue()] == [(message, True)]
     assert [each[1:] for each in expiry.expiring()] == [
         (f"the certificate {other} expires in 29 days", False)
     ]
