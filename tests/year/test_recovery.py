@@ -241,8 +241,8 @@ def test_restore_changes_nothing_on_bad_input_and_is_repeated_after_a_crash(tmp_
     play(script, 1)
 
 
-@pytest.mark.parametrize(("is_same", "count"), [(True, 0), (False, 1)])
-def test_repeated_restore_keeps_the_first_copy_only_if_it_differs(is_same, count):
+@pytest.mark.parametrize("changed", ["nothing", "the backup", "the WAL"])
+def test_repeated_restore_keeps_the_first_copy_only_if_it_may_differ(changed):
     def script(year, m1):
         new = year.sites[1]
         save_snapshot(year, m1)
@@ -251,12 +251,17 @@ def test_repeated_restore_keeps_the_first_copy_only_if_it_differs(is_same, count
         save_snapshot(year, m1)
         year.driver.kill(m1)
         words = init_from_words(new, path, year.model.recovery_keys[0])
+        wal = new.home / "wal"
+        words.append(f"--wal-dir={wal}")
         with patch.object(Machine, "write_config", side_effect=OSError(28, "No space")):
             assert not year.driver.run_command(new, words, None).ok
-        if not is_same:
+        if changed == "the backup":
             shutil.copy(year.snapshot.path, path)
+        elif changed == "the WAL":
+            shutil.rmtree(wal)
         assert year.driver.run_command(new, words, None).ok
-        assert quarantines(new) == [count]
+        assert quarantines(new) == [changed != "nothing"]
+        assert any(wal.glob("quarantine-*")) == (changed == "the backup")
 
     play(script, 1)
 

@@ -25,6 +25,7 @@ from rusd.storage.engine import open_read_only, open_state_table
 from rusd.storage.errors import CorruptWalError
 from rusd.storage.quarantine import quarantine_dirs
 from rusd.storage.restore_staging import StagedRestore
+from rusd.storage.wal_dir import owns_wal
 
 T = TypeVar("T")
 
@@ -103,13 +104,16 @@ def is_unused_copy(config: Config, staged: StagedRestore) -> bool:
     """Returns whether the data directory has a restore of the same backup as `staged`, and no log
     entry since. The ID of a restore's first epoch is a digest of its data.
     """
+    data_dir = Path(config.data_dir)
+    wal_dir = wal_directory(data_dir, config.wal_dir)
+    restored = StoredData._read_database(staged.directory, "", str(staged.wal_dir))
     try:
-        present = StoredData._read_database(Path(config.data_dir), "", config.wal_dir)
+        # Only the data's own WAL can show that there is no entry.
+        has_wal = bool(list_directory(wal_dir, "*.log")) and owns_wal(data_dir / "member", wal_dir)
+        present = StoredData._read_database(data_dir, "", config.wal_dir)
     except (OSError, CorruptWalError):
         return False
-    return (
-        present.state == StoredData._read_database(staged.directory, "", str(staged.wal_dir)).state
-    )
+    return has_wal and present.state == restored.state
 
 
 def verify_data(data_dir: Path) -> None:
