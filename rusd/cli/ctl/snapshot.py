@@ -308,17 +308,20 @@ def salvage(
 
 
 _BACKUPS_DIR_FLAG: Final = flag(
-    "data-dir", TEXT, "/var/lib/rusd", "Data directory or quarantine directory; not modified."
+    "data-dir", TEXT, "", "Data directory or quarantine directory; this machine's by default."
 )
 
 
 def _local_backups(data_dir: str) -> "list[LocalBackup]":
     """Returns the local backups in a data directory. Raises `CommandError` if there is none."""
     from rusd.backup.local_backups import list_local_backups
+    from rusd.cli.setup.machine import find_data_dir
+    from rusd.config import ConfigError
 
     try:
+        data_dir = data_dir or find_data_dir()
         backups = list_local_backups(Path(data_dir))
-    except OSError as error:
+    except (ConfigError, OSError) as error:
         raise CommandError(str(error)) from None
     if not backups:
         raise CommandError(f"{data_dir} has no local backup: check --data-dir")

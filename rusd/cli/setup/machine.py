@@ -318,6 +318,20 @@ class Machine:
         self.host.echo(f'Commands now use the context "{name}"{instead}, which logs in as root.')
 
 
+def find_data_dir() -> str:
+    """Returns the data directory of the machine that a command finds without --dir, or else that
+    of the systemd unit, whose user is not root. Raises ConfigError and OSError.
+    """
+    machine = Machine.locate(None)
+    for file, default in (
+        (machine.config_file, machine.data_dir),
+        (systemd.CONFIG_FILE, systemd.DATA_DIR),
+    ):
+        if exists(file):
+            return read_entries(str(file))[0].get("data-dir") or str(default)
+    return str(systemd.DATA_DIR)
+
+
 def context_name(state: pb.State) -> str:
     """Returns a name that is the same on all machines of a cluster, and differs from others'."""
     first_ca = pki.decode(state.generations[0].client.certificate)

@@ -9,6 +9,7 @@ import pytest
 from click.testing import Result
 
 from rusd.cli.ctl.snapshot import snapshot
+from rusd.cli.setup import systemd
 from rusd.statemachine.revision_bump import BUMP_NOTICE
 from tests.support.backup.files import put_record, write_snapshot
 from tests.support.cli_runner import invoke_cli
@@ -25,6 +26,19 @@ def backup(tmp_path: Path) -> Path:
 
 def run(*arguments: str | Path) -> Result:
     return invoke_cli(snapshot, [str(each) for each in arguments])
+
+
+def test_local_backups_are_looked_for_in_the_machines_data_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.setattr(systemd, "is_available", lambda: False)
+    monkeypatch.setattr(systemd, "CONFIG_FILE", tmp_path / "etc" / "rusd.yaml")
+    for owner in "etc", "rusd":
+        (tmp_path / owner).mkdir()
+        (tmp_path / owner / "rusd.yaml").write_text(f"data-dir: {tmp_path}/of-{owner}\n")
+        for command in ("list",), ("export", "old.db"):
+            assert f"{tmp_path}/of-{owner} has no local backup" in run(*command).stderr
 
 
 def test_snapshot_verify_accepts_intact_and_rejects_corrupt_files(backup: Path) -> None:
