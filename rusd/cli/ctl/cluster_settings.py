@@ -15,6 +15,12 @@ _SET: Final = _method("Set", pb.ConfigSetRequest, pb.ConfigResponse)
 _UNSET: Final = _method("Unset", pb.ConfigUnsetRequest, pb.ConfigResponse)
 _SHOW: Final = _method("Show", pb.ConfigShowRequest, pb.ConfigResponse, repeatable=True)
 _CLIENT_CA: Final = "client-ca"
+_OUTPUT_CAUTIONS: Final = {
+    "audit-log": "Only the member that responded has checked that it can write there. "
+    "`{doctor}` checks all of them.\n",
+    "archive-url": "`{doctor}` checks that the members can write there.\n",
+}
+_NO_OUTPUT: Final = ("", "none")
 _ORIGINS: Final = {
     pb.Setting.MEMBER: "member",
     pb.Setting.FLAGS: "flags",
@@ -31,7 +37,9 @@ def _format_value(setting: pb.Setting) -> str:
 
 def _print_change(session: CommandSession, response: pb.ConfigResponse) -> None:
     (setting,) = response.settings
-    text = f"{setting.name} is now {_format_value(setting)} on all members.\n"
+    text = f"{setting.name} is now {_format_value(setting)}.\n"
+    if setting.name in _OUTPUT_CAUTIONS and setting.value not in _NO_OUTPUT:
+        text += _OUTPUT_CAUTIONS[setting.name].format(doctor=session.suggest("rusd doctor"))
     if setting.origin not in (pb.Setting.SET, pb.Setting.DEFAULT):
         text = f"{setting.name} now follows the members' flags, or their default.\n"
     session.printer.print_response(response, lambda: text)

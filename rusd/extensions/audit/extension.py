@@ -117,6 +117,8 @@ class AuditExtension(Extension):
         try:
             if output != self.config.audit_log:
                 _check_output(self.config, output)
+            if output not in AUDIT_STREAMS:
+                Path(os.path.realpath(output)).parent.mkdir(0o755, parents=True, exist_ok=True)
             return self._open(output)
         except OSError as error:
             raise ValueError(f"open {error.filename or output}: {error.strerror}") from None

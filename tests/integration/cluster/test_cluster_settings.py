@@ -68,15 +68,14 @@ def test_client_ca_stores_only_ca_certificates(tmp_path: Path) -> None:
 
 def test_member_that_cannot_open_the_audit_log_keeps_serving(tmp_path: Path) -> None:
     first, second = (tmp_path / name / "audit.log" for name in ("first", "second"))
-    for path in (first, second):
-        path.parent.mkdir()
+    first.parent.mkdir()
 
     def wait_for_line(path: Path, text: str) -> None:
         wait_for(lambda: path.exists() and text in path.read_text(), TIMEOUT_S, text)
 
     with machines(tmp_path, 1) as (m1,):
         m1.init(f"--audit-log={first}")
-        m1.rusd("config", "set", "audit-log", second)
+        assert "Only the member that responded" in m1.rusd("config", "set", "audit-log", second)
         wait_for_line(first, f'"name":"audit-log","value":"{second}"')
         m1.rusd("config", "set", "audit-log-prefixes", "/app/")
         for key in ("/other", "/app/a"):
@@ -87,9 +86,10 @@ def test_member_that_cannot_open_the_audit_log_keeps_serving(tmp_path: Path) -> 
         m1.kill()
         for path in (first, second):
             shutil.rmtree(path.parent)
+        second.parent.touch()
         m1.restart()
         assert "cannot use the cluster's audit-log" in m1.doctor()
-        second.parent.mkdir()
+        second.parent.unlink()
         wait_for(second.exists, TIMEOUT_S, "another attempt")
         m1.rusd("config", "unset", "audit-log")
         wait_for_line(second, "Config.Unset")

@@ -201,7 +201,7 @@ def overflow_prefix(d):
 def lose_audit_directory(d):
     (directory := d.m1.home / "logs").mkdir()
     d.rusd("config", "set", "audit-log", directory / "audit.log")
-    d.restart_m3(lambda: shutil.rmtree(directory))
+    d.restart_m3(lambda: (shutil.rmtree(directory), directory.touch()))
 
 
 def give_m3_its_own_setting(d):

@@ -271,7 +271,7 @@ def test_audit_log_never_overwrites_other_files(bed: SettingsTestbed, tmp_path: 
     for path, cause in (
         (tmp_path / "other.log", "is not a log"),
         (member.directory / "member" / "audit.log", "among the member's own files"),
-        (tmp_path / "missing" / "audit.log", "No such file"),
+        (tmp_path / "other.log" / "logs" / "audit.log", "Not a directory"),
         (tmp_path / ".profile", "must end with .log"),
     ):
         assert cause in bed.request(ConfigSetRequest(name="audit-log", value=str(path))).message
