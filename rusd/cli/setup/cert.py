@@ -1,6 +1,7 @@
 """`rusd cert`: issues, lists and revokes certificates, and rotates the CAs."""
 
 import ipaddress
+import os
 import re
 import secrets
 import sys
@@ -93,7 +94,14 @@ def _check_host(host: str) -> None:
 
 
 def _echo(text: str) -> None:
-    click.echo(escape_unprintable(text, keep="\n"))
+    """Prints a line. If the reader has exited, as in `| head -1`, the command must still finish,
+    or it would lose the key of a certificate that the cluster has recorded.
+    """
+    try:
+        click.echo(escape_unprintable(text, keep="\n"))
+    except BrokenPipeError:
+        with open(os.devnull, "wb") as null:
+            os.dup2(null.fileno(), sys.stdout.fileno())
 
 
 def _format_expiry(record: pb.Record) -> str:
@@ -394,8 +402,10 @@ def revoke(session: CommandSession, args: tuple[str, ...]) -> None:
         _echo(f"Revoked {record.serial[: pki.SHORT_SERIAL_DIGITS]} of {record.user}.")
     if unconfirmed:
         raise CommandError(
-            f"{', '.join(unconfirmed)} did not confirm the revocation. A member that `rusd join` "
-            "has set up adopts it as soon as it reaches another; repeat this command to check that"
+            f"the revocation is in force, but {' and '.join(unconfirmed)} did not confirm it, and "
+            "may still admit the certificate. Start or remove a member that is down, and repeat "
+            "this command. A member from `rusd init` or `rusd join` adopts the revocation as soon "
+            "as it reaches another; one that runs with flags never does"
         )
 
 
@@ -435,6 +445,7 @@ def rotate_ca(session: CommandSession, args: tuple[str, ...], wait: float) -> No
                 + f"Then repeat `{session.suggest('rusd cert rotate-ca')}`"
             )
     _echo("The rotation is complete: all members use the new CAs, and trust no previous one.")
+    _echo("Earlier snapshots would bring back the previous CAs, so take a new one.")
 
 
 @command("recovery-key", "FILE")

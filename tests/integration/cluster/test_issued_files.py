@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat,
 from rusd.pb.pki_pb2 import IssueRequest
 from rusd.pb.rpc_pb2 import PutRequest, RangeRequest
 from rusd.pki.authority import Credential, generate_key
-from tests.support.cluster.setup import TIMEOUT_S, Machine, machines
+from tests.support.cluster.setup import TIMEOUT_S, Machine, login, machines
 from tests.support.members import wait_for
 from tests.support.requirements import require_program
 
@@ -119,6 +119,13 @@ def test_clients_connect_in_every_state_of_a_rotation(tmp_path: Path, etcd_progr
         check(new)
         member.rusd("cert", "rotate-ca", f"--wait={TIMEOUT_S}s")
         check(new)
+
+
+def test_files_are_written_although_the_output_pipe_is_closed(member: Machine) -> None:
+    # The command starts only once `true` has exited, which the end of `yes` shows.
+    script = '{ yes; "$@"; } | true'
+    member.run("sh", "-c", script, "sh", *member.command, "cert", "issue", "late", "--prefix=/a/")
+    assert member.rusd("ctl", *login(member, "late", member), "put", "/a/b", "c") == "OK\n"
 
 
 def test_gateway_client_logs_in_with_a_password_and_never_by_certificate(

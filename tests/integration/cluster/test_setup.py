@@ -387,7 +387,7 @@ def test_member_with_ordinary_flags_joins_until_it_is_revoked(
 
     # The member's peer certificate gives all data, so the revocation must cover it too.
     (serial,) = re.findall(r"([0-9a-f]{12}) .* member plain", member.rusd("cert", "list"))
-    assert "plain did not confirm" in member.rusd("cert", "revoke", serial, code=1)
+    assert "in force, but plain did not confirm" in member.rusd("cert", "revoke", serial, code=1)
     line = r"rejected connection on peer endpoint.*revoked"
     wait_for(lambda: re.search(line, member.log.read_text()), TIMEOUT_S, line)
     remove(member, other)
