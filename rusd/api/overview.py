@@ -207,6 +207,7 @@ class ClusterStatusService:
             checks=[each.value for each in DoctorCheck if each not in CLUSTER_CHECKS],
             time=int(1000 * time.time()),
             last_backup=self._snapshot_service.last_backup_time,
+            is_backup_outdated=self._snapshot_service.is_backup_outdated,
             certificate_expiry=self.certificate_expiry(),
             interpreted=not rusd.is_compiled(),
             elections=self._elections.recent,

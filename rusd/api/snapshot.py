@@ -99,17 +99,26 @@ class SnapshotService:
         """Duration of completed backups, in seconds."""
         self.last_backup_time = 0
         """Unix time at which the last backup completed; 0 if none is known."""
+        self._last_trust_id = ""
         self._last_backup_file = last_backup_file
         with suppress(OSError, ValueError):
-            self.last_backup_time = min(int(last_backup_file.read_bytes()), int(time.time()))
+            saved_at, _, self._last_trust_id = last_backup_file.read_text().strip().partition(" ")
+            self.last_backup_time = min(int(saved_at), int(time.time()))
 
-    def record_backup(self) -> None:
+    @property
+    def is_backup_outdated(self) -> bool:
+        """Whether the CAs or the recovery key have changed since the last backup began."""
+        trust_id = self.producer.credentials.trust_id()
+        return bool(self.last_backup_time) and trust_id != self._last_trust_id
+
+    def record_backup(self, trust_id: str) -> None:
         """Records the current time as that of the last completed backup, in memory and in a file.
         The file is not fsynced, because losing it only causes a warning.
         """
         self.last_backup_time = int(time.time())
+        self._last_trust_id = trust_id
         with suppress(OSError):
-            self._last_backup_file.write_bytes(b"%d\n" % self.last_backup_time)
+            self._last_backup_file.write_text(f"{self.last_backup_time} {trust_id}\n")
 
     def rpcs(self) -> list[Rpc]:
         """Returns the service's RPCs."""
@@ -194,12 +203,13 @@ class SnapshotStream:
                 return
             if consistency == b"linearizable":
                 self._header = ResponseHeader()
+            trust_id = self._service.producer.credentials.trust_id()
             async with self._service.producer.open(saved_at=int(time.time())) as backup:
                 fields = {"total-bytes": backup.size, "storage-version": SCHEMA_VERSION}
                 log.info("sending database snapshot to client", **fields)
                 await self._send(backup)
                 self._service.backup_durations.observe(loop.time() - started_at)
-                self._service.record_backup()
+                self._service.record_backup(trust_id)
                 log.info(
                     "sent database snapshot to client", **fields, took=loop.time() - started_at
                 )

@@ -4,6 +4,7 @@
   hour of history, so consecutive backups together have every revision.
 * Backups are deleted by count and by space, never by age. So a wrong clock cannot delete them,
   and an idle cluster keeps its last ones.
+* After a change of the CAs or of the recovery key, all of them get a new seal, like the archive.
 * They give way to the database: while the disk is short of space, the oldest is deleted.
 * None is taken before the upgrade to this release is finalized. After a rollback, the previous
   release would never delete them, and they would keep their space.
@@ -13,6 +14,7 @@ import os
 import shutil
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager
+from functools import partial
 from math import inf
 from pathlib import Path
 from typing import Final, TypeVar
@@ -24,6 +26,7 @@ from rusd.backup.local_backups import (
     read_descriptions,
     remove_unfinished,
 )
+from rusd.backup.writer import attach_seal
 from rusd.diagnosis.findings import Finding
 from rusd.diagnosis.problems import Problem
 from rusd.maintenance.cluster_settings import ClusterSettings
@@ -84,6 +87,8 @@ class LocalBackupJob(MemberJob):
         self._file_sizes: dict[LocalBackup, dict[int, int]] = {}
         """The bytes of each backup's files by inode, oldest backup first."""
         self._is_loaded = False
+        self._trust_id = ""
+        """The `CredentialHooks.trust_id` of all backups' seals. A restart forgets it."""
         self._used_bytes = 0
         self._measure_at = self._due_at = self._retry_at = -inf
         self._pending_since: float | None = None
@@ -125,6 +130,7 @@ class LocalBackupJob(MemberJob):
                 await self._load()
             await self._prune()
             await self._back_up_if_due()
+            await self._renew_seals()
         except OSError as error:
             self._problem = str(error)
             self._throttle.event("warn", "local-backup", "local backups are failing", error=error)
@@ -232,6 +238,15 @@ class LocalBackupJob(MemberJob):
         self._pending_since = None
         self._problem = ""
         self._log.info("took a local backup", revision=backup.revision, path=str(backup.path))
+
+    async def _renew_seals(self) -> None:
+        trust_id = self._credentials.trust_id()
+        if trust_id != self._trust_id and self._file_sizes:
+            sealed = await self._credentials.seal()
+            for each in self.backups:
+                await self._run(partial(attach_seal, each.path, sealed))
+                await self._add(each)
+        self._trust_id = trust_id
 
     async def _run(self, work: Callable[[], T]) -> T:
         return await self._loop.run_in_executor(self._thread, work)

@@ -151,7 +151,7 @@ class BackupProducer:
         `threads`, or by default on a dedicated thread pool. With `credentials`, they have a seal.
         """
         self._engine = engine
-        self._credentials = credentials or CredentialHooks()
+        self.credentials = credentials or CredentialHooks()
         self._open_backup_semaphore = asyncio.Semaphore(MAX_OPEN_BACKUPS)
         self._preparation_lock = asyncio.Semaphore(1)
         self.waiting_requests = 0
@@ -171,7 +171,7 @@ class BackupProducer:
 
         Raises BackupError.
         """
-        sealed = await self._credentials.seal()
+        sealed = await self.credentials.seal()
         self.waiting_requests += 1
         try:
             await self._open_backup_semaphore.acquire()

@@ -29,7 +29,7 @@ from rusd.mvcc.store.metadata import SETTING_ROW_PREFIX, StoreMetadata, read_sto
 from rusd.mvcc.store.prefix_quotas import QUOTA_ROW_PREFIX
 from rusd.pb.lease_pb2 import Lease
 from rusd.pb.rpc_pb2 import AlarmResponse, Member
-from rusd.runtime.files import exists
+from rusd.runtime.files import atomic_output_file, exists
 from rusd.statemachine.alarms import AlarmStore
 from rusd.statemachine.lessor import ROW_PREFIX, Lessor
 from rusd.statemachine.membership import Membership
@@ -46,7 +46,8 @@ class ExportError(Exception):
 def attach_seal(checkpoint: Path, sealed: bytes) -> None:
     """Has `export` put the result of `CredentialHooks.seal` into the snapshot. Raises OSError."""
     if sealed:
-        (checkpoint / _SEAL_FILE).write_bytes(sealed)
+        with atomic_output_file(checkpoint / _SEAL_FILE) as file:
+            file.write(sealed)
 
 
 def export(

@@ -310,3 +310,7 @@ def _check_backup(view: MembersResponse) -> Iterator[Finding]:
         )
     elif age_s > _MAX_BACKUP_AGE_S:
         yield Problem.NO_BACKUP.found(f"the last backup is {age_s / 3600:.0f} hours old")
+    elif all(x.report.is_backup_outdated for x in view.members if x.report.last_backup):
+        yield Problem.NO_BACKUP.found(
+            "the last snapshot is older than the cluster's CAs or its recovery key"
+        )

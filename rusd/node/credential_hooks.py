@@ -20,6 +20,10 @@ class CredentialHooks:
     """
     seal_version: Callable[[], int] = int
     """Grows whenever the content of `seal` changes. It is 0 while that is empty."""
+    trust_id: Callable[[], str] = str
+    """Identifies the trusted CAs and the recovery key, also across restarts. A seal from before a
+    change would bring back retired CAs, or needs a replaced key. It is empty while `seal` is.
+    """
     time_of_notice: Callable[[bytes], int] = lambda _: 0
     """Returns when the recovery key was used to replace this cluster, by a peer's notice, in
     microseconds of Unix time; 0 if the notice proves nothing.

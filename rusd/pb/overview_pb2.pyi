@@ -114,7 +114,7 @@ class Election(_message.Message):
     def __init__(self, time: _Optional[int] = ..., term: _Optional[int] = ..., leader: _Optional[int] = ..., previous: _Optional[int] = ..., is_transfer: _Optional[bool] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Report(_message.Message):
-    __slots__ = ("rusd_version", "level", "finalizes_in", "remediations", "findings", "checks", "time", "last_backup", "archive", "interpreted", "standby", "elections", "disconnected_seconds", "uptime_seconds", "loop_cpu_seconds", "memory_bytes", "memory_limit_bytes", "extensions", "incomplete_checks", "instance_id", "certificate_expiry", "own_settings", "machine_dir")
+    __slots__ = ("rusd_version", "level", "finalizes_in", "remediations", "findings", "checks", "time", "last_backup", "is_backup_outdated", "archive", "interpreted", "standby", "elections", "disconnected_seconds", "uptime_seconds", "loop_cpu_seconds", "memory_bytes", "memory_limit_bytes", "extensions", "incomplete_checks", "instance_id", "certificate_expiry", "own_settings", "machine_dir")
     class DisconnectedSecondsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -137,6 +137,7 @@ class Report(_message.Message):
     CHECKS_FIELD_NUMBER: _ClassVar[int]
     TIME_FIELD_NUMBER: _ClassVar[int]
     LAST_BACKUP_FIELD_NUMBER: _ClassVar[int]
+    IS_BACKUP_OUTDATED_FIELD_NUMBER: _ClassVar[int]
     ARCHIVE_FIELD_NUMBER: _ClassVar[int]
     INTERPRETED_FIELD_NUMBER: _ClassVar[int]
     STANDBY_FIELD_NUMBER: _ClassVar[int]
@@ -160,6 +161,7 @@ class Report(_message.Message):
     checks: _containers.RepeatedScalarFieldContainer[str]
     time: int
     last_backup: int
+    is_backup_outdated: bool
     archive: Archive
     interpreted: bool
     standby: _standby_pb2.StatusResponse
@@ -175,7 +177,7 @@ class Report(_message.Message):
     certificate_expiry: int
     own_settings: _containers.RepeatedCompositeFieldContainer[_settings_pb2.Setting]
     machine_dir: str
-    def __init__(self, rusd_version: _Optional[str] = ..., level: _Optional[int] = ..., finalizes_in: _Optional[int] = ..., remediations: _Optional[_Iterable[_Union[RemediationEvent, _Mapping]]] = ..., findings: _Optional[_Iterable[_Union[_finding_pb2.Finding, _Mapping]]] = ..., checks: _Optional[_Iterable[str]] = ..., time: _Optional[int] = ..., last_backup: _Optional[int] = ..., archive: _Optional[_Union[Archive, _Mapping]] = ..., interpreted: _Optional[bool] = ..., standby: _Optional[_Union[_standby_pb2.StatusResponse, _Mapping]] = ..., elections: _Optional[_Iterable[_Union[Election, _Mapping]]] = ..., disconnected_seconds: _Optional[_Mapping[int, float]] = ..., uptime_seconds: _Optional[float] = ..., loop_cpu_seconds: _Optional[float] = ..., memory_bytes: _Optional[int] = ..., memory_limit_bytes: _Optional[int] = ..., extensions: _Optional[_Iterable[str]] = ..., incomplete_checks: _Optional[_Mapping[str, str]] = ..., instance_id: _Optional[int] = ..., certificate_expiry: _Optional[int] = ..., own_settings: _Optional[_Iterable[_Union[_settings_pb2.Setting, _Mapping]]] = ..., machine_dir: _Optional[str] = ...) -> None: ...
+    def __init__(self, rusd_version: _Optional[str] = ..., level: _Optional[int] = ..., finalizes_in: _Optional[int] = ..., remediations: _Optional[_Iterable[_Union[RemediationEvent, _Mapping]]] = ..., findings: _Optional[_Iterable[_Union[_finding_pb2.Finding, _Mapping]]] = ..., checks: _Optional[_Iterable[str]] = ..., time: _Optional[int] = ..., last_backup: _Optional[int] = ..., is_backup_outdated: _Optional[bool] = ..., archive: _Optional[_Union[Archive, _Mapping]] = ..., interpreted: _Optional[bool] = ..., standby: _Optional[_Union[_standby_pb2.StatusResponse, _Mapping]] = ..., elections: _Optional[_Iterable[_Union[Election, _Mapping]]] = ..., disconnected_seconds: _Optional[_Mapping[int, float]] = ..., uptime_seconds: _Optional[float] = ..., loop_cpu_seconds: _Optional[float] = ..., memory_bytes: _Optional[int] = ..., memory_limit_bytes: _Optional[int] = ..., extensions: _Optional[_Iterable[str]] = ..., incomplete_checks: _Optional[_Mapping[str, str]] = ..., instance_id: _Optional[int] = ..., certificate_expiry: _Optional[int] = ..., own_settings: _Optional[_Iterable[_Union[_settings_pb2.Setting, _Mapping]]] = ..., machine_dir: _Optional[str] = ...) -> None: ...
 
 class Archive(_message.Message):
     __slots__ = ("url", "complete_until", "since", "size", "recovery_point_age_ms", "failure", "member_failure", "timeline", "index", "revision", "check_age_ms", "last_base", "encrypted", "unrestorable", "needs_base")

@@ -97,7 +97,7 @@ class MemberFile(Enum):
     TOKENS = "tokens", ""
     """The digests of the auth tokens, between a stop and a start (`rusd.server.kept_tokens`)."""
     LAST_BACKUP = "last-backup", ""
-    """When a client has last saved a snapshot."""
+    """When a client has last saved a snapshot, and with which CAs and recovery key."""
 
     def __init__(self, file_name: str, remedy: str) -> None:
         self.file_name = file_name

@@ -276,9 +276,12 @@ def _refuse_if_running(
 def _advise_clients(backup: Backup, keys: Sequence[SecretKey]) -> list[str]:
     if keys:
         return [
-            "The clients' files keep working. Give the clients the new machines' addresses, unless "
-            "they are the same. A lost machine that returns is retired, and keeps its data. If it "
-            "has a later recovery key than this backup, you must stop it yourself."
+            "The backup's CAs are in force, so the clients' files from those CAs keep working. If "
+            "they were rotated since, the retired CAs are trusted again, and newer files do not "
+            "work: run `rusd cert rotate-ca`, and `rusd cert issue` for each client.",
+            "Give the clients the new machines' addresses, unless they are the same. A lost "
+            "machine that returns is retired, and keeps its data. If it has a later recovery key "
+            "than this backup, you must stop it yourself.",
         ]
     lines = ["The cluster has new CAs, so each client must change:"]
     if backup.reader.is_from_rusd() and backup.reader.seal():

@@ -98,6 +98,7 @@ class PkiExtension(Extension):
         hooks = node.credentials
         hooks.seal = keeper.seal
         hooks.seal_version = lambda: ledger.version if ledger.cas.recovery_key.version else 0
+        hooks.trust_id = self._custody.trust_id
         hooks.time_of_notice = self._custody.time_of_notice
         hooks.copy_records = partial(copy_records, ledger, sync)
         hooks.client_names = lambda: [common_name(x.leaf) for x in self._tls.client_connections()]

@@ -27,6 +27,12 @@ class KeyCustody:
             cas.recovery_key.ClearField("left_with")
             self._ledger.merge(cas)
 
+    def trust_id(self) -> str:
+        """Implements `CredentialHooks.trust_id`."""
+        cas = self._ledger.cas
+        trusted = ",".join(str(each.number) for each in cas.generations if each.client.key)
+        return f"{cas.recovery_key.version}:{trusted}" if cas.recovery_key.version else ""
+
     def time_of_notice(self, notice: bytes) -> int:
         """Implements `CredentialHooks.time_of_notice`."""
         # Safety: a removed machine must not be able to retire the members.

@@ -92,8 +92,9 @@ def disk_families(
         ),
         gauge(
             "rusd_snapshot_saved_timestamp_seconds",
-            "Unix time at which a client last saved a snapshot from this member; 0 if unknown.",
-            lambda: backup.last_backup_time,
+            "Unix time at which a client last saved a snapshot from this member; 0 if unknown, or "
+            "if the CAs or the recovery key have changed since.",
+            lambda: 0 if backup.is_backup_outdated else backup.last_backup_time,
         ),
         gauge("rusd_log_segments", "Number of WAL segment files.", lambda: wal.segment_count),
         histogram(

@@ -88,6 +88,23 @@ def test_archive_and_key_bring_back_the_clients_and_retire_the_lost_machines(tmp
         assert "already has a cluster" in new.rusd("init", *new.options, *restore, code=1)
 
 
+@pytest.mark.soak
+def test_snapshot_is_outdated_by_new_cas_and_by_a_new_recovery_key(tmp_path):
+    outdated = "the last snapshot is older than the cluster's CAs or its recovery key"
+    with machines(tmp_path, 2) as (old, new):
+        old.init()
+        old.rusd("snapshot", "save", tmp_path / "first.db")
+        old.rusd("cert", "recovery-key", tmp_path / "key")
+        assert outdated in old.doctor()
+        old.rusd("snapshot", "save", tmp_path / "second.db")
+        assert outdated not in old.doctor()
+        assert "take a new one" in old.rusd("cert", "rotate-ca", "--wait=1m")
+        assert outdated in old.doctor()
+        old.kill()
+        new.init(f"--from={tmp_path}/second.db", f"--recovery-key-file={tmp_path}/key")
+        assert "If they were rotated since" in new.log.read_text()
+
+
 def test_old_key_creates_no_second_cluster_while_the_successor_writes(tmp_path):
     with machines(tmp_path, 3) as (old, new, second):
 

@@ -195,6 +195,19 @@ async def test_last_backup_time_survives_a_restart_unless_invalid(tmp_path: Path
         assert int(time.time()) <= load("9" * 12) <= time.time()
 
 
+async def test_backup_stays_current_or_outdated_through_a_restart(tmp_path: Path) -> None:
+    async with snapshot_service(tmp_path, keys=1) as backup:
+        backup.record_backup("1:1")
+        restarted = SnapshotService(
+            backup.producer, is_current, tmp_path / "last-backup", backup.log
+        )
+        assert restarted.last_backup_time == backup.last_backup_time
+        backup.producer.credentials.trust_id = lambda: "1:1"
+        assert not restarted.is_backup_outdated
+        backup.producer.credentials.trust_id = lambda: "1:2"
+        assert restarted.is_backup_outdated
+
+
 @pytest.mark.medium
 async def test_snapshot_through_the_gateway_has_etcds_block_size(tmp_path: Path) -> None:
     async with lock_service(tmp_path) as harness:

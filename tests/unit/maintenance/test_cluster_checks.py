@@ -113,6 +113,18 @@ def test_voter_check_reports_even_numbers_and_ignores_learners() -> None:
     assert not diagnose_views(response).findings
 
 
+def test_snapshot_with_the_present_cas_may_be_from_any_member() -> None:
+    response = cluster_view(3)
+    for each in response.members:
+        each.report.last_backup = 0
+    first, second, _ = (each.report for each in response.members)
+    first.last_backup, first.is_backup_outdated = NOW - 60, True
+    (finding,) = diagnose_views(response).findings
+    assert "older than the cluster's CAs" in finding.message
+    second.last_backup = NOW
+    assert not diagnose_views(response).findings
+
+
 def test_backup_check_needs_a_recent_snapshot_or_archive() -> None:
     response = cluster_view(1)
     report = response.members[0].report
