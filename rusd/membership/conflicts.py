@@ -224,8 +224,11 @@ def assess_conflict(view: ClusterView) -> ConflictVerdict:
 
 def may_be_transient(view: ClusterView, verdict: ConflictVerdict) -> bool:
     """Returns whether an ordinary start could cause `verdict`. A peer that restarts waits briefly,
-    and a voter that was just added has no data until it has joined.
+    a voter that was just added has no data until it has joined, and a peer that returns after
+    `rusd recover` is about to give up its data.
     """
+    if verdict is ConflictVerdict.PEER_CONFLICTS:
+        return all(is_later_recovery(view.own_state, x.state) for x in find_conflicting_peers(view))
     new = [reply for reply in view.probe_results if _is_unstarted(view, reply)]
     lost = [each for each in peers_without_data(view) if each not in new]
     return verdict is ConflictVerdict.PEER_BLOCKED or (

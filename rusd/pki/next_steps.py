@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+from rusd.config.go_literals import format_name
 from rusd.config.machine import read_machine
 
 
@@ -24,7 +25,11 @@ def next_steps(pki_dir: str) -> str:
         1: "It is the only member, and three survive the loss of one machine.",
         2: "The cluster has two members. The newer one becomes a voter when a third has joined.",
     }.get(count, f"The cluster has {count} members.")
-    if record.expected:
-        summary = "The other machines rejoin automatically. Invite one only to replace a lost one."
+    if record.expected and count < 3:
+        names = sorted(format_name(each.name or each.peerURLs[0]) for each in record.expected)
+        summary = (
+            f"The cluster awaits {' and '.join(names)}. A machine that runs rejoins automatically, "
+            "and `rusd join TOKEN --replace NAME` replaces a lost one."
+        )
     lines = [f"    {command:<38}{purpose}" for command, purpose in steps.items()]
     return "\n".join((f"The member is ready. {summary} Next:", "", *lines, ""))

@@ -9,6 +9,7 @@ import pytest
 
 pytest.importorskip("rusd.extensions.pki")
 
+from rusd.backup.local_backups import export_local_backup, list_local_backups
 from rusd.backup.reader import BackupReader
 from rusd.backup.salvage import salvage
 from rusd.cli.setup import recovering
@@ -20,7 +21,11 @@ from rusd.membership.reconfiguration import MembershipChanger
 from rusd.node.errors import TimedOutError
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.machine_pb2 import MachineRecord
+from rusd.pki.directory import PkiDirectory
+from rusd.pki.next_steps import next_steps
 from rusd.pki.recovery_key import SecretKey
+from rusd.pki.state import issuer_names
+from rusd.runtime.log import Logger
 from rusd.statemachine.membership import Membership
 from rusd.storage.engine import Engine
 from tests.sim.runner import ignore_killed_coroutines
@@ -370,6 +375,66 @@ def test_absent_machine_holds_up_a_rotation_until_its_removal_ends_its_access():
         assert year.rusd(m1, "cert", "rotate-ca").ok
 
     play(script)
+
+
+@pytest.mark.parametrize("keeps_address", [False, True])
+def test_new_machine_replaces_one_that_has_not_returned(keeps_address):
+    def script(year, m1, m2, m3):
+        recover_without(year, m1, m2, m3)
+        assert "awaits m2 and m3" in next_steps(str(m1.pki))
+        new = m3 if keeps_address else year.sites[3]
+        shutil.rmtree(new.home, ignore_errors=True)
+        token = actions.invite(year, m1)
+        joined = year.rusd(new, "join", token, *actions.setup_flags(new), "--replace=m3")
+        assert "It replaces m3" in joined.stdout, joined.stderr
+        year.driver.sleep(5.0)
+        assert "m2 has not returned" in year.driver.complaint(m1)
+        assert "m3 has not returned" not in year.driver.complaint(m1)
+        actions.join(year, year.sites[4])
+        year.driver.sleep(5.0)
+        assert "The cluster has 3 members" in next_steps(str(year.sites[4].pki))
+        listed = year.call(m1, methods.MEMBER_LIST, rpc.MemberListRequest()).members
+        assert {x.name for x in listed if not x.isLearner} == {"m1", new.name, "m5"}
+
+    play(script)
+
+
+def test_members_that_rejoin_after_a_recovery_log_no_conflict():
+    def script(year, m1, m2, m3):
+        save_snapshot(year, m1)
+        year.driver.kill(m3)
+        with patch.object(Logger, "error", autospec=True) as error:
+            assert recover(year, m1, year.snapshot.path).ok
+            year.driver.sleep(10.0)
+            year.boot(m3)
+            year.driver.sleep(10.0)
+        assert quarantines(m2, m3) == [1, 1]
+        assert "conflict show" not in str(error.call_args_list)
+
+    play(script)
+
+
+def test_local_backups_have_the_present_cas_and_recovery_key():
+    def script(year, m1):
+        def sealed_issuers(key):
+            (backup,) = list_local_backups(m1.data)
+            export_local_backup(backup, file := year.new_directory())
+            with BackupReader(file) as reader:
+                state = SecretKey.read_all(key)[0].unseal(reader.seal())
+            return state and issuer_names(state)
+
+        assert year.wait_until(lambda: year.write(m1))
+        assert year.wait_until(lambda: list_local_backups(m1.data))
+        assert year.rusd(m1, "cert", "recovery-key", str(key := year.new_directory())).ok
+        year.driver.sleep(2.0)
+        assert sealed_issuers(key) == issuer_names(PkiDirectory(m1.pki).load())
+        assert year.rusd(m1, "cert", "rotate-ca").ok
+        year.driver.kill(m1)
+        year.boot(m1)
+        year.driver.sleep(4.0)
+        assert sealed_issuers(key) == issuer_names(PkiDirectory(m1.pki).load())
+
+    play(script, 1)
 
 
 def test_machine_that_has_moved_without_data_is_not_retired_by_a_recovery():

@@ -46,13 +46,15 @@ class Admission:
         members = self._changer.members()
         if request.is_returning:
             return await self._readmit(request, members, redeem)
-        if is_repeated and all(each.name != request.replaces for each in members):
+        absent = [x.member for x in self._membership.resolution.superseded if x.is_recovery]
+        if is_repeated and all(each.name != request.replaces for each in (*members, *absent)):
             request.replaces = ""  # The first attempt has already removed the lost member.
-        response = plan_join(request, members, self._is_up)
+        response = plan_join(request, members, self._is_up, absent)
         lost = response.lost
+        is_elsewhere = request.peer_url not in lost.peerURLs
         # At the address of its predecessor, the member replaces it as after a disk loss.
-        needs_slot = request.peer_url not in lost.peerURLs
-        needs_removal = needs_slot and bool(lost.ID)
+        needs_slot = is_elsewhere or lost not in members
+        needs_removal = is_elsewhere and bool(lost.ID)
         if needs_removal and request.HasField("may_remove") and request.may_remove != lost.ID:
             return response
         changer = self._changer
@@ -124,12 +126,16 @@ def _describe(member: Member) -> str:
 
 
 def plan_join(
-    request: pb.JoinRequest, members: Sequence[Member], is_up: Callable[[int], bool]
+    request: pb.JoinRequest,
+    members: Sequence[Member],
+    is_up: Callable[[int], bool],
+    absent: Sequence[Member] = (),
 ) -> pb.JoinResponse:
     """Returns the response, without its state. Raises PkiError if the machine could not join.
 
     A machine replaces the member that has its address or its chosen name, or that it names.
-    `is_up` says whether a member is connected.
+    `is_up` says whether a member is connected. Those that have not returned since a recovery
+    (`absent`) are no members now, but are replaced in the same way.
     """
     try:
         url = parse_url(request.peer_url)
@@ -138,9 +144,11 @@ def plan_join(
     if url.text != request.peer_url:
         raise PkiError(f"invalid peer URL: write it as {url.text}")
     named = {request.replaces, request.name} - {""}
-    matches = [each for each in members if url.text in each.peerURLs or each.name in named]
+    listed = {url for each in members for url in each.peerURLs}
+    known = [*members, *(each for each in absent if listed.isdisjoint(each.peerURLs))]
+    matches = [each for each in known if url.text in each.peerURLs or each.name in named]
     if request.replaces and all(each.name != request.replaces for each in matches):
-        names = ", ".join(sorted(each.name for each in members if each.name))
+        names = ", ".join(sorted(each.name for each in known if each.name))
         raise PkiError(f"no member is named {request.replaces}; the members are {names}")
     for each in matches:
         # Safety: a mistyped address or name must not remove a member that works.
@@ -156,7 +164,7 @@ def plan_join(
     # Cloned machines share their host name.
     host = request.host_name
     candidates = (request.name, host, f"{host}-{url.host}", f"{host}-{url.host}-{url.port}")
-    taken = {"", *(each.name for each in others)}
+    taken = {"", *(each.name for each in known if each not in matches)}
     name = next((each for each in candidates if each not in taken), candidates[-1])
     unreachable = [display_name(each) for each in others if not is_up(each.ID)]
     lost = matches[0] if matches else None
