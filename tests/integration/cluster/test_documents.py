@@ -1,11 +1,13 @@
 """Runs the commands in the README and docs/ in isolated namespaces, and checks the pages' links.
 
-A code block that cannot run there is preceded by `<!-- not run: REASON -->`.
+A code block that cannot run there is preceded by `<!-- not run: REASON -->`. A comment
+`<!-- test: COMMANDS -->` brings about what the next block assumes, such as the loss of a machine.
 """
 
 import re
 import subprocess
 import sys
+from collections import defaultdict
 from pathlib import Path
 from typing import Final
 
@@ -14,6 +16,7 @@ import yaml
 
 from cluster.release import FIRST_RELEASE_EDITS
 from tests.support.cluster.documents import extract_commands, run_isolated
+from tests.support.cluster.object_stores import ensure_program
 from tests.support.members import UNSHARE_COMMAND
 from tests.support.programs import run_command
 
@@ -25,7 +28,9 @@ _DIRECTORIES_WITH_PAGES: Final = ("cluster", "docs", "examples", "tests")
 _ALWAYS_RUN: Final = ("README", "tutorial", "authentication")
 """The pages that a new user follows first. `make soak` runs all pages."""
 _FLAGS_PAGE: Final = _DOCS / "operations/with-flags.md"
-"""Its sections are independent procedures, and each runs alone."""
+"""Its sections are independent procedures, and each runs alone. So does a section of another page
+that has a setup of its own.
+"""
 _PUT: Final = "rusd ctl put greeting hello"
 _ETCD_WITH_TLS: Final = """
     make certs CERTS_ARGS="--host 10.0.0.11 --host 10.0.0.12 --host 10.0.0.13"
@@ -39,9 +44,20 @@ _SETUP: Final = {
         ("configuration", "monitoring", "tls", "troubleshooting", "upgrades"), "init_machine"
     ),
     **dict.fromkeys(("machines", "maintenance"), f"init_machine; join_two_machines; {_PUT}"),
-    "backup": f"init_machine; {_PUT}",
+    "README-run-a-secure-cluster-on-three-machines": "",
+    "README-use-it-as-kubeadms-external-etcd": "use_system_paths; init_machine",
+    "archive": "use_system_paths; init_machine; serve_s3",
+    "backup": f"""
+        use_system_paths; init_machine
+        rusd ctl put /app/config precious
+        until rusd snapshot list -w json | grep '"revision": *2'; do sleep 0.5; done
+        rusd ctl del /app/config
+        {_PUT}
+        rusd ctl compaction 4
+    """,
+    "kubernetes": "use_system_paths",
     "disaster-recovery": f"""
-        init_machine; join_two_machines; {_PUT}
+        use_system_paths; init_machine; join_two_machines; {_PUT}
         rusd cert issue shop --prefix greeting
         rusd snapshot save backup.db
         mv /var/lib/rusd-pki/recovery.key .
@@ -49,11 +65,36 @@ _SETUP: Final = {
     "with-snapshot": f"""
         {_ETCD_WITH_TLS}
         cp certs/ca.crt etcd-ca.crt
+        ln -s "$PWD/default.etcd" /var/lib/etcd
         # Only the page's first etcdctl has "your usual endpoint and credentials".
         etcdctl() {{ unset -f etcdctl; etcdctl --endpoints $url --cacert etcd-ca.crt "$@"; }}
     """,
-    "standby": "serve_alone 0 true",
+    "standby": f"""
+        use_system_paths; init_machine --listen-client-urls https://10.0.0.11:2379; {_PUT}
+        rusd cert issue shop --prefix greeting
+    """,
+    "standby-migrate-from-etcd-without-downtime": f"""
+        use_system_paths
+        {_ETCD_WITH_TLS}
+        etcd_job=$!
+        make certs CERTS_ARGS="--user shop"
+        cp -r certs /etc/rusd-source
+        for kind in crt key; do cp certs/user-shop.$kind shop.$kind; done
+        on_etcd() {{ etcdctl --endpoints $url --cacert certs/ca.crt "$@"; }}
+        on_etcd role add shop
+        on_etcd role grant-permission shop readwrite greeting
+        on_etcd user add shop --no-password
+        on_etcd user grant-role shop shop
+    """,
     "with-flags-restore-a-snapshot": f"{_PUT}; rusd snapshot save backup.db",
+    "with-flags-restore-to-a-point-in-time": """
+        use_system_paths; serve_alone 0 true; serve_s3
+        rusd archive keygen /etc/rusd/archive.key
+        ready=1
+        serve command rusd --archive-url s3://backups/prod --archive-key-file /etc/rusd/archive.key
+        until rusd archive status; do sleep 1; done
+        write_and_delete greeting
+    """,
     "with-flags-migrate-from-etcd": _ETCD_WITH_TLS,
     "with-flags-forgotten-root-password": """
         ETCD_ROOT_PASSWORD=forgotten rusd --data-dir /var/lib/rusd
@@ -69,7 +110,17 @@ _POSTCONDITIONS: Final = {
         fails_with 'user name is empty' rusd ctl get /shop/apple
         fails_with 'curl: ' curl --cacert certs/ca.crt https://127.0.0.1:2379/health
     """,
-    "backup": "rusd ctl get greeting | grep -x hello",
+    "README-run-a-secure-cluster-on-three-machines": "rusd ctl endpoint health --cluster",
+    "README-use-it-as-kubeadms-external-etcd": "test -e /etc/kubernetes/kubeadm-rusd.yaml",
+    "archive": """
+        rusd ctl get /shop/stock | grep -x 3
+        rusd archive verify s3://backups/prod --archive-key-file /etc/rusd/archive.key
+    """,
+    "backup": """
+        rusd ctl get greeting | grep -x hello
+        rusd ctl get /app/config | grep -x precious
+        rusd ctl get --snapshot old.db /app/config | grep -x precious
+    """,
     "disaster-recovery": """
         etcdctl --endpoints https://10.0.0.11:2379 --cacert rusd-ca.crt --cert shop.crt \
             --key shop.key get greeting | grep -x hello
@@ -80,6 +131,9 @@ _POSTCONDITIONS: Final = {
     """,
     "with-flags-restore-a-snapshot": """
         rusd ctl --endpoints 10.0.0.13:2379 get greeting | grep -x hello
+    """,
+    "with-flags-restore-to-a-point-in-time": """
+        rusd ctl get --snapshot backup.db greeting | grep -x 3
     """,
     "with-flags-migrate-from-etcd": """
         etcdctl --endpoints https://10.0.0.13:2379 get greeting | grep -x hello
@@ -92,9 +146,12 @@ _POSTCONDITIONS: Final = {
         etcdctl --endpoints https://10.0.0.13:2379 put greeting again --prev-kv | grep -x hello
     """,
     "standby": """
-        etcdctl --endpoints $rusd get greeting | grep -x migrated
-        grep -c 'phase has changed.*STOPPED' b.log
-        rusd ctl --endpoints $a get greeting | grep -x recovered
+        etcdctl --endpoints https://10.0.1.11:2379 --cacert /etc/rusd-site-b/rusd-ca.crt \
+            --cert shop.crt --key shop.key put greeting again --prev-kv | grep -x hello
+    """,
+    "standby-migrate-from-etcd-without-downtime": """
+        etcdctl --endpoints https://10.0.1.11:2379 --cacert /var/lib/rusd-pki/client-ca.crt \
+            --cert shop.crt --key shop.key put greeting again --prev-kv | grep -x forwarded
     """,
     "with-flags-forgotten-root-password": """
         rusd --data-dir /var/lib/rusd
@@ -113,15 +170,21 @@ _POSTCONDITIONS: Final = {
 def _run_isolated(script: str, etcd_programs: Path, directory: Path) -> None:
     if subprocess.run([*UNSHARE_COMMAND, "true"], capture_output=True, check=False).returncode:
         pytest.skip("cannot create namespaces")
-    run_isolated(script, directory, Path(sys.prefix), etcd_programs)
+    stores = [Path(ensure_program("minio")).parent] if "serve_s3" in script else []
+    run_isolated(script, directory, Path(sys.prefix), etcd_programs, *stores)
+
+
+def _anchor(heading: str) -> str:
+    return re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-")
 
 
 def _procedures() -> dict[str, str]:
-    """Returns the commands of each page, or of each section of the page on flags, by name."""
-    texts = {page.stem: page.read_text() for page in _PAGES if page != _FLAGS_PAGE}
-    for section in _FLAGS_PAGE.read_text().split("\n## ")[1:]:
-        heading = section.partition("\n")[0]
-        texts[f"{_FLAGS_PAGE.stem}-{heading.lower().replace(' ', '-')}"] = section
+    """Returns the commands of each page, and of each section that runs alone, by name."""
+    texts: defaultdict[str, str] = defaultdict(str)
+    for page in _PAGES:
+        for section in page.read_text().split("\n## "):
+            name = f"{page.stem}-{_anchor(section.splitlines()[0])}"
+            texts[name if page == _FLAGS_PAGE or name in _SETUP else page.stem] += section
     return {name: found for name, text in texts.items() if (found := extract_commands(text))}
 
 
@@ -182,7 +245,7 @@ def _link_resolves(link: str, source: Path) -> bool:
     if not target.exists() or not anchor:
         return target.exists()
     headings = re.findall(r"^#+ (.+)", target.read_text(), re.MULTILINE)
-    return anchor in (re.sub(r"[^\w -]", "", text.lower()).replace(" ", "-") for text in headings)
+    return anchor in map(_anchor, headings)
 
 
 def test_relative_links_resolve() -> None:

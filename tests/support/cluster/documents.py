@@ -11,16 +11,22 @@ from tests.support.members import UNSHARE_COMMAND
 
 ROOT: Final = Path(__file__).parents[3]
 _CODE_BLOCK: Final = re.compile(
-    r"(?:<!-- (not run: [^\n]+) -->\n)? *```(sh|python)\n(.*?)^ *```$", re.DOTALL | re.MULTILINE
+    r"<!-- test: ([^\n]+) -->|(?:<!-- (not run: [^\n]+) -->\n)? *```(sh|python)\n(.*?)^ *```$",
+    re.DOTALL | re.MULTILINE,
 )
 
 
 def extract_commands(markdown: str) -> str:
-    """Returns a shell script of the runnable code blocks, in order."""
+    """Returns a shell script of the runnable code blocks, in order.
+
+    A comment `<!-- test: COMMANDS -->` adds what happens between two blocks, such as a failure.
+    """
     blocks = []
-    for skip_reason, language, indented in _CODE_BLOCK.findall(markdown):
+    for event, skip_reason, language, indented in _CODE_BLOCK.findall(markdown):
         code = textwrap.dedent(indented)
-        if not skip_reason:
+        if event:
+            blocks.append(event)
+        elif not skip_reason:
             is_python = language == "python"
             blocks.append(
                 f"python - <<'END'\n{code}END\n" if is_python else re.sub(r"\bID\b", "$(ID)", code)
