@@ -198,6 +198,16 @@ def allocate(fd: int, size: int) -> None:
         current_size += os.pwrite(fd, zeros, current_size)
 
 
+def drop_cached_pages(fd: int, start: int, end: int) -> None:
+    """Advises the kernel to free the clean pages that it has cached of a file between two offsets.
+    It changes no data, and does nothing on macOS.
+    """
+    if hasattr(os, "posix_fadvise"):
+        # The advice only saves time and memory, so its failure must not fail the caller's read.
+        with suppress(OSError):
+            os.posix_fadvise(fd, start, end - start, os.POSIX_FADV_DONTNEED)
+
+
 def run_queue_time() -> float | None:
     """Returns the seconds for which the calling thread has been runnable but waited for a CPU.
 

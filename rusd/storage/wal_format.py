@@ -39,6 +39,7 @@ from typing import BinaryIO, Final
 
 from rusd.raft.message import Entry, HardState
 from rusd.runtime.files import list_directory
+from rusd.runtime.syscalls import drop_cached_pages
 
 _SEGMENT_NAME: Final = re.compile(
     r"([0-9]{16})-([0-9]{20})-([0-9a-f]{16})-([0-9a-f]{16})-([0-9a-f]{8})([0-9a-f]{8})\.log"
@@ -68,7 +69,7 @@ KIND_SNAPSHOT: Final = 4
 KIND_RESET: Final = 5
 _SECTOR_BYTES: Final = 512
 _ZERO_SECTOR: Final = bytes(_SECTOR_BYTES)
-_READ_CHUNK_BYTES: Final = 64 << 10
+_READ_CHUNK_BYTES: Final = 256 << 10
 _MAX_FRAME_BYTES: Final = 1 << 30
 _BODY_BYTES_BY_KIND: Final = {
     KIND_ENTRY: (ENTRY_HEADER.size, _MAX_FRAME_BYTES),
@@ -300,6 +301,9 @@ def read_segment(path: Path) -> bytes:
         for offset in range(end, size, len(zeros)):
             if not zeros.startswith(_read_exactly(file, offset, min(len(zeros), size - offset))):
                 return _read_exactly(file, 0, size)
+            # The kernel then reuses the same few pages. Filling 64 MiB of fresh ones with zeros
+            # took 90 ms of CPU time instead of 14.
+            drop_cached_pages(file.fileno(), end, offset + len(zeros))
         return _read_exactly(file, 0, end)
 
 

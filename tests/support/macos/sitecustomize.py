@@ -10,7 +10,7 @@ import struct
 
 for name in (
     *("SCHED_IDLE", "fdatasync", "pidfd_open"),
-    *("posix_fallocate", "sched_getaffinity"),
+    *("posix_fadvise", "posix_fallocate", "sched_getaffinity"),
 ):
     vars(os).pop(name, None)  # portable builds of Python lack some of them already
 if hasattr(os, "process_cpu_count"):

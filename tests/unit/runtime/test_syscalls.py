@@ -9,7 +9,7 @@ import pytest
 
 from rusd.runtime import frequent_syscalls, syscalls
 
-LINUX_ONLY_NAMES = ("fdatasync", "posix_fallocate", "sched_getaffinity")
+LINUX_ONLY_NAMES = ("fdatasync", "posix_fadvise", "posix_fallocate", "sched_getaffinity")
 UNSUPPORTED_COMMAND = 9999
 """An fcntl command that no file supports."""
 
@@ -133,3 +133,16 @@ def test_reserved_blocks_count_as_free_only_for_their_owner(
     blocks = os.statvfs_result((4096, 4096, 100, 5, 0, 1, 1, 1, 0, 255))
     monkeypatch.setattr(os, "statvfs", lambda _: blocks)
     assert syscalls.disk_space(tmp_path) == (5 * 4096 * expected, 100 * 4096)
+
+
+def test_dropping_cached_pages_keeps_the_data_and_never_fails(
+    tmp_path: Path, platform: str
+) -> None:
+    data = os.urandom(100_000)
+    with (tmp_path / "file").open("w+b", buffering=0) as file:
+        file.write(data)
+        syscalls.drop_cached_pages(file.fileno(), 0, len(data))
+        assert os.pread(file.fileno(), len(data), 0) == data, platform
+    reader, writer = os.pipe()
+    with open(reader), open(writer, "w"):
+        syscalls.drop_cached_pages(reader, 0, 1)  # the kernel rejects this with ESPIPE

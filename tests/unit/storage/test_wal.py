@@ -22,7 +22,7 @@ from rusd.runtime import frequent_syscalls, syscalls
 from rusd.storage import wal as wal_module
 from rusd.storage.errors import CorruptWalError, DataDirectoryLostError, WalDiskFullError
 from rusd.storage.wal import TornTail, Wal, WalLimits
-from rusd.storage.wal_format import SnapshotRecord
+from rusd.storage.wal_format import SnapshotRecord, read_segment
 from rusd.storage.wal_inspection import (
     ReadableWal,
     check_continuity,
@@ -907,6 +907,16 @@ def test_incomplete_read_is_not_taken_for_the_end_of_the_wal(
     monkeypatch.setattr(os, "fstat", lambda _: os.stat_result([0] * 6 + [4097] + [0] * 3))
     with pytest.raises(OSError, match="ended at byte 4096, before its end"):
         is_unused(tmp_path)
+
+
+@pytest.mark.parametrize("offset", [300_000, (1 << 20) - 1])
+def test_data_far_behind_the_last_frame_is_read(tmp_path: Path, offset: int) -> None:
+    segment = tmp_path / "segment"
+    segment.write_bytes(bytes(1 << 20))
+    assert read_segment(segment) == b""
+    content = (bytes(offset) + b"x").ljust(1 << 20, b"\0")
+    segment.write_bytes(content)
+    assert read_segment(segment) == content
 
 
 def test_wal_is_unused_until_its_first_write(tmp_path: Path) -> None:
