@@ -41,6 +41,9 @@ COMPLETION_VARIABLE: Final = "_RUSD_COMPLETE"
 
 def main() -> NoReturn:
     """Runs the `rusd` command with `sys.argv`, and exits with its exit code."""
+    # Run the garbage collector less often. A command's start mostly imports modules, which leaves
+    # no garbage.
+    gc.set_threshold(50_000)
     # Imported here to avoid a cycle: `rusd.cli.server` imports this module.
     from rusd.cli.server import serve
 
@@ -50,9 +53,6 @@ def main() -> NoReturn:
             # environment at import, and child programs must not inherit that variable.
             from rusd.cli import process
 
-            # Run the garbage collector less often. A short subcommand mostly imports modules, which
-            # leaves no garbage.
-            gc.set_threshold(50_000)
             # Otherwise grpcio would log each failed TLS handshake to stderr.
             os.environ.setdefault("GRPC_VERBOSITY", "NONE")
             process.prepare_streams()

@@ -148,6 +148,8 @@ class Engine:
         options.set_max_log_file_size(8 * _MIB)
         options.set_stats_dump_period_sec(0)
         options.set_max_open_files(max_database_files())
+        # By default, RocksDB starts 15 threads for each table to open its first few files.
+        options.set_max_file_opening_threads(1)
         # RocksDB divides the limit on open files among the shards of its table cache. With the
         # default of 64 shards, some are full, and close files, long before the limit is reached.
         options.set_table_cache_num_shard_bits(1)

@@ -4,6 +4,7 @@ import gzip
 import hashlib
 import re
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -50,10 +51,6 @@ class _StaticFile:
 class ConsoleHandler:
     """Handles the HTTP requests for /console and the files below it."""
 
-    def __init__(self) -> None:
-        contents = {**_STATIC_FILES, "index.html": _preload_modules(_STATIC_FILES["index.html"])}
-        self._files = {name: _prepare_file(name, content) for name, content in contents.items()}
-
     def handle(self, request: HttpRequest, exchange: HttpExchange) -> None:
         """Responds with a file, or with 304 if the request's If-None-Match has its ETag."""
         if request.path == "/console/":
@@ -62,14 +59,14 @@ class ConsoleHandler:
             return
         path = request.path
         name = "index.html" if path == "/console" else path.removeprefix("/console/")
-        file = self._files.get(name)
-        if file is None:
+        if name not in _STATIC_FILES:
             exchange.respond(_NOT_FOUND)
             return
         if request.method not in ("GET", "HEAD"):
             allow = (("Allow", "GET, HEAD"),)
             exchange.respond(HttpResponse(405, b"Method Not Allowed\n", headers=allow))
             return
+        file = _prepare_file(name)
         headers = [
             ("ETag", file.etag),
             ("Cache-Control", "no-cache"),
@@ -95,8 +92,12 @@ def _preload_modules(page: bytes) -> bytes:
     return page.replace(b"</head>", f"{links}</head>".encode())
 
 
-def _prepare_file(name: str, content: bytes) -> _StaticFile:
-    if name.endswith(".js"):
+@cache
+def _prepare_file(name: str) -> _StaticFile:
+    content = _STATIC_FILES[name]
+    if name == "index.html":
+        content = _preload_modules(content)
+    elif name.endswith(".js"):
         # Comments are a tenth of the download. Their lines stay, so a script error has the line
         # number of the source.
         content = _COMMENT_LINE.sub(b"", content)
