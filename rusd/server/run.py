@@ -283,7 +283,7 @@ async def _serve(
             await listeners.listen_for_peers_and_metrics()
             tune_process()
             collector = CycleCollector(member.storage.keyspace.hide_keys_from_collector)
-            collections = PeriodicTask(COLLECTION_INTERVAL_S, collector.collect)
+            collections = PeriodicTask(COLLECTION_INTERVAL_S, collector.collect_if_due)
             collections.start()
             opened.callback(collections.stop)
             starting = _serve_clients(member, listeners, startup_listeners, on_ready, log)

@@ -8,6 +8,8 @@ from collections.abc import Iterator
 from itertools import chain
 from typing import Final
 
+from rusd.runtime.cycle_collector import hide_containers
+
 _SHARD_COUNT: Final = 31
 """The number of dictionaries that the key index is split into.
 
@@ -65,6 +67,10 @@ class KeyIndex:
         KeyError if one does not exist.
         """
         return [self.shard(key)[key] for key in keys]
+
+    def hide_from_collector(self) -> None:
+        """Keeps the garbage collector from visiting each key."""
+        hide_containers(self._shards)
 
     def remove_all(self, keys: list[bytes]) -> None:
         """Removes `keys` from the index. Raises KeyError if one does not exist."""

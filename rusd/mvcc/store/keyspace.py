@@ -82,6 +82,7 @@ from rusd.mvcc.store.sorted_keys import SortedKeys
 from rusd.mvcc.store.state import KeyChange, KeyMeta, KeyspaceState
 from rusd.pb.kv_pb2 import KeyValue
 from rusd.runtime import replicated_rules as rules
+from rusd.runtime.cycle_collector import hide_containers
 from rusd.runtime.memory_plan import plan_memory
 from rusd.runtime.steps import Steps
 
@@ -287,7 +288,10 @@ class Keyspace:
 
     def hide_keys_from_collector(self) -> None:
         """Keeps the next garbage collection from taking longer with the number of keys."""
-        self.state.keys.hide_from_collector()
+        state = self.state
+        state.keys.hide_from_collector()
+        state.index.hide_from_collector()
+        hide_containers([state.young_cache, state.old_cache, state.keys_only_cache])
 
     @property
     def index_bytes(self) -> int:

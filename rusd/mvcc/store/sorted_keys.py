@@ -1,19 +1,12 @@
 """The sorted in-memory list of live keys."""
 
-import ctypes
-import gc
 from collections import deque
 from collections.abc import Callable
-from typing import Final
 
 from sortedcontainers import SortedList
 
+from rusd.runtime.cycle_collector import hide_containers
 from rusd.runtime.steps import Steps
-
-_untrack: Final = ctypes.PYFUNCTYPE(None, ctypes.py_object)(
-    ("PyObject_GC_UnTrack", ctypes.pythonapi)
-)
-"""Removes an object from the garbage collector's lists. It is part of Python's stable ABI."""
 
 
 class SortedKeys(SortedList[bytes]):
@@ -43,14 +36,10 @@ class SortedKeys(SortedList[bytes]):
         del self._index[:]
 
     def hide_from_collector(self) -> None:
-        """Keeps the garbage collector from visiting each key, which takes 70 ms per million.
-
-        A list of bytes cannot be part of a cycle, and its reference count still frees it. Python
-        does the same for tuples. Later insertions create new lists, so call this before each
-        collection.
+        """Keeps the garbage collector from visiting each key. Later insertions create new lists, so
+        call this before each collection.
         """
-        for keys in filter(gc.is_tracked, self._lists):
-            _untrack(keys)
+        hide_containers(self._lists)
 
 
 def merge_sorted_runs(runs: deque[list[bytes]]) -> Steps[list[bytes]]:

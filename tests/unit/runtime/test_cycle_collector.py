@@ -49,3 +49,16 @@ def test_collection_is_prepared() -> None:
     garbage = weakref.ref(cycles[0])
     CycleCollector(cycles.clear, lambda: 1).collect()
     assert garbage() is None
+
+
+def test_collection_waits_until_the_process_has_used_cpu_time() -> None:
+    cpu_s = 5.0
+    collector = CycleCollector(lambda: None, lambda: 1, lambda: cpu_s)
+    for _ in range(2):
+        garbage = weakref.ref(Cycle())
+        cpu_s += 0.006
+        collector.collect_if_due()
+        assert garbage() is not None
+        cpu_s += 0.006
+        collector.collect_if_due()
+        assert garbage() is None

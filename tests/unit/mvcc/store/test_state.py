@@ -1,5 +1,6 @@
 """The index and the caches agree with the model, and stay within their bounds."""
 
+import gc
 from collections import Counter
 from collections.abc import Callable
 from itertools import pairwise
@@ -274,3 +275,12 @@ def test_deleted_key_leaves_both_generations_of_the_cache(store: ModelledStore) 
         assert store.keyspace.get(KEYS[0])
         store.delete(*KEYS[:2], in_bulk=in_bulk)
         assert not any(map(store.keyspace.get, KEYS[:2]))
+
+
+def test_garbage_collector_visits_neither_the_index_nor_the_cache(store: ModelledStore) -> None:
+    """Python 3.14 would visit all dictionaries, and earlier versions only the sorted keys."""
+    store.put(*KEYS)
+    state = store.keyspace.state
+    store.keyspace.hide_keys_from_collector()
+    caches = state.young_cache, state.old_cache, state.keys_only_cache
+    assert not any(map(gc.is_tracked, (*state.keys._lists, *map(state.index.shard, KEYS), *caches)))
