@@ -10,23 +10,21 @@ import datetime
 import json
 import os
 import platform
-import re
 import subprocess
 import sys
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from importlib.metadata import version
-from pathlib import Path
 from statistics import median
 from typing import Final
 
 import rusd.testing
 from benchmarks.client_workloads import KEY_COUNT, LARGE, PREFIX, SMALL, WORKLOADS
+from benchmarks.report import publish_section
 from benchmarks.tables import markdown_table
 from rusd.client import Put
 
-_PAGE: Final = Path(__file__).parents[1] / "docs/benchmarks.md"
 _LIBRARIES: Final = (
     *("Client", "Client on a thread", "pyetcd"),
     *("AsyncClient", "aetcd", "etcd-client-py"),
@@ -110,11 +108,7 @@ def main() -> None:
     report = "\n\n".join(paragraphs)
     print(report)
     if arguments.publish:
-        marked = re.compile(r"(?<=<!-- client bench -->).*(?=<!-- /client bench -->)", re.DOTALL)
-        page, count = marked.subn(f"\n\n{report}\n\n", _PAGE.read_text())
-        if not count:
-            sys.exit(f"{_PAGE} lacks the markers for these tables")
-        _PAGE.write_text(page)
+        publish_section("client", report)
 
 
 if __name__ == "__main__":

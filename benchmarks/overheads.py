@@ -2,10 +2,12 @@
 
 The costs are those of a restart, of idle members, of one more waiter or permission in a crowd, and
 the longest wait while the keyspace grows. Each argument is `etcd`, or a version of rusd as in
-`benchmarks.versions`. The servers alternate in each round, each time as new members.
+`benchmarks.versions`. The servers alternate in each round, each time as new members. `--publish`
+writes the table into docs/benchmarks.md.
 """
 
 import argparse
+import datetime
 import signal
 import statistics
 import subprocess
@@ -26,7 +28,9 @@ import psutil
 from benchmarks import requests
 from benchmarks.everyday import cpu_meter
 from benchmarks.load import LoadError, LoadGenerators
-from benchmarks.machine import threads
+from benchmarks.machine import description, threads
+from benchmarks.report import publish_section
+from benchmarks.tables import markdown_table
 from benchmarks.versions import command, event_loop_cpu_seconds, resolve_version
 from rusd.client import Client
 from rusd.pb import auth_pb2
@@ -40,7 +44,7 @@ from tests.support.methods import UNARY_METHODS
 _ROOT: Final = Path(__file__).parents[1]
 _FLAGS: Final = ("--quota-backend-bytes", str(8 << 30))
 _SETTLE_S: Final = 2.0
-_SAMPLES: Final = 50
+_SAMPLES: Final = 30
 """The waiters or grants over which the cost of one more is averaged."""
 _PERMITS: Final = 10
 _PUTS_PER_TXN: Final = 100
@@ -54,6 +58,7 @@ Figures = Iterator[tuple[str, float]]
 class Trial:
     """One server in one round, with an empty directory."""
 
+    server: str
     command: Sequence[str]
     directory: Path
     arguments: argparse.Namespace
@@ -172,36 +177,45 @@ def _grants(trial: Trial) -> Figures:
         yield from _growth(trial, member, "one more grant for a role", prepare)
 
 
+def _new_keys_txn(prefix: str) -> bytes:
+    # Random keys lie scattered in memory, which slows down any pass over all of them.
+    put = rpc.PutRequest(key=requests.key(prefix, requests.RANDOM * 10), value=requests.VALUE)
+    return requests.framed(rpc.TxnRequest(success=[rpc.RequestOp(request_put=put)] * _PUTS_PER_TXN))
+
+
 def _fill(trial: Trial) -> Figures:
     """Reads one key again and again while one client writes new keys."""
-    keys = trial.arguments.keys
     generators = LoadGenerators(trial.directory)
     request = rpc.RangeRequest(key=b"probe", serializable=True)
-    # Random keys lie scattered in memory, which slows down any pass over all of them.
-    put = rpc.PutRequest(key=requests.key("fill", requests.RANDOM * 10), value=requests.VALUE)
-    body = requests.framed(rpc.TxnRequest(success=[rpc.RequestOp(request_put=put)] * _PUTS_PER_TXN))
     longest_s = longest_cpu_s = 0.0
+    stored = 0
     with trial.member() as member, member.channel() as channel, ThreadPoolExecutor(1) as pool:
         get = UNARY_METHODS[rpc.RangeRequest].bind(channel)
         get(request)
-        load = (member.port, "/etcdserverpb.KV/Txn", body, 1, 1)
-        filling = pool.submit(generators.closed_loop, *load, count=keys // _PUTS_PER_TXN)
-        cpu_s = event_loop_cpu_seconds(member)
-        while not filling.done():
-            started_at = time.monotonic()
-            get(request)
-            longest_s = max(longest_s, time.monotonic() - started_at)
-            before_s = cpu_s
+        for keys in sorted(trial.arguments.keys):
+            load = (member.port, "/etcdserverpb.KV/Txn", _new_keys_txn(f"fill{keys}"), 1, 1)
+            txns = (keys - stored) // _PUTS_PER_TXN
+            filling = pool.submit(generators.closed_loop, *load, count=txns)
             cpu_s = event_loop_cpu_seconds(member)
-            longest_cpu_s = max(longest_cpu_s, cpu_s - before_s)
-        filling.result()
-        stored = get(rpc.RangeRequest(key=b"\0", range_end=b"\0", count_only=True)).count
-    if stored != keys - keys % _PUTS_PER_TXN:
-        raise LoadError(f"the member has {stored} of {keys} keys")
-    title = f"filling to {keys:,} keys"
-    yield f"{title}, longest get, ms", 1e3 * longest_s
-    # Other processes cannot raise this figure as easily. For etcd it says nothing.
-    yield f"{title}, most CPU ms of the main thread between two gets", 1e3 * longest_cpu_s
+            while not filling.done():
+                started_at = time.monotonic()
+                get(request)
+                longest_s = max(longest_s, time.monotonic() - started_at)
+                before_s = cpu_s
+                cpu_s = event_loop_cpu_seconds(member)
+                longest_cpu_s = max(longest_cpu_s, cpu_s - before_s)
+            filling.result()
+            stored = get(rpc.RangeRequest(key=b"\0", range_end=b"\0", count_only=True)).count
+            if stored != keys - keys % _PUTS_PER_TXN:
+                raise LoadError(f"the member has {stored} of {keys} keys")
+            title = f"filling to {keys:,} keys"
+            yield f"{title}, longest get, ms", 1e3 * longest_s
+            # Other processes cannot raise this figure as easily. etcd has no event loop.
+            if trial.server != "etcd":
+                yield (
+                    f"{title}, most CPU ms of the event loop between two gets",
+                    1e3 * longest_cpu_s,
+                )
 
 
 _MEASUREMENTS: Final = {
@@ -215,20 +229,48 @@ _MEASUREMENTS: Final = {
 
 def _command(server: str, scratch: Path) -> tuple[str, ...]:
     if server != "etcd":
-        return command(*resolve_version(server, scratch))
+        source, python = resolve_version(server, scratch)
+        # pip does this too. Without bytecode, a restart would mostly measure Python's compiler.
+        subprocess.run([python, "-m", "compileall", "-q", source / "rusd"], check=True)
+        return command(source, python)
     directory = subprocess.check_output([_ROOT / "tests/fetch-etcd", "3.7"], text=True).strip()
     return (f"{directory}/etcd",)
 
 
+def _heading(program: Sequence[str]) -> str:
+    """Returns a server's name and version, such as "etcd 3.7.5"."""
+    text = subprocess.check_output([*program, "--version"], text=True)
+    name = text.partition("\n")[0].replace(" Version:", "")
+    return f"{name}, interpreted" if "Compiled: no" in text else name
+
+
+def _cell(values: Sequence[float]) -> str:
+    """Returns the median and the range of the rounds, or a dash if there are none."""
+    if not values:
+        return "-"
+    median = statistics.median(values)
+    digits = 2 if median < 10 else 1 if median < 100 else 0
+    spread = f" ({min(values):,.{digits}f} to {max(values):,.{digits}f})" if values[1:] else ""
+    return f"{median:,.{digits}f}{spread}"
+
+
 def main(argv: Sequence[str] | None = None) -> None:
-    """Prints the median and the range of each figure for each server."""
+    """Prints a table with the median and the range of each figure for each server."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.overheads", description=__doc__)
     parser.add_argument("servers", nargs="+", metavar="etcd|DIR[@PYTHON]|COMMIT")
-    parser.add_argument("--only", action="append", choices=_MEASUREMENTS, help="repeatable")
+    choice = parser.add_mutually_exclusive_group()
+    choice.add_argument("--only", action="append", choices=_MEASUREMENTS, help="repeatable")
+    choice.add_argument("--publish", action="store_true", help="write docs/benchmarks.md")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=30.0, help="of being idle")
+    parser.add_argument("--seconds", type=float, default=10.0, help="of being idle")
     parser.add_argument("--crowd", type=int, default=3000, help="compared with a tenth of it")
-    parser.add_argument("--keys", type=int, default=1_000_000, help="to which a member is filled")
+    parser.add_argument(
+        "--keys",
+        type=int,
+        nargs="+",
+        default=[1_000_000],
+        help="to which a member is filled, in turn",
+    )
     arguments = parser.parse_args(argv)
     found: dict[str, dict[str, list[float]]] = {}
     with tempfile.TemporaryDirectory() as scratch:
@@ -236,18 +278,28 @@ def main(argv: Sequence[str] | None = None) -> None:
             server: _command(server, Path(scratch, f"commit{number}"))
             for number, server in enumerate(arguments.servers)
         }
+        headings = [_heading(each) for each in commands.values()]
+        machine = dict(description(Path(scratch), None))
         rounds = product(arguments.only or _MEASUREMENTS, range(arguments.rounds), commands)
         for name, _, server in rounds:
             with tempfile.TemporaryDirectory(dir=scratch) as directory:
-                trial = Trial(commands[server], Path(directory), arguments)
+                trial = Trial(server, commands[server], Path(directory), arguments)
                 for title, value in _MEASUREMENTS[name](trial):
                     print(f"{title}, {server}: {value:.2f}", file=sys.stderr)
                     found.setdefault(title, {}).setdefault(server, []).append(value)
-    for title, by_server in found.items():
-        print(title)
-        for server, values in by_server.items():
-            spread = f"{min(values):.2f} to {max(values):.2f}"
-            print(f"  {server}: {statistics.median(values):.2f} ({spread})")
+    rows = [
+        [title, *(_cell(by_server.get(server, ())) for server in commands)]
+        for title, by_server in found.items()
+    ]
+    report = (
+        f"{markdown_table(['cost', *headings], rows)}\n\n"
+        f"Measured on {datetime.date.today()} at commit {machine['commit']}, in "
+        f"{arguments.rounds} round{'s' * (arguments.rounds != 1)}. Machine: "
+        + "{processor}; {memory} of memory; {disk}; {Python}.".format_map(machine)
+    )
+    print(report)
+    if arguments.publish:
+        publish_section("overheads", report)
 
 
 if __name__ == "__main__":

@@ -4,6 +4,7 @@
 """
 
 import re
+import sys
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -33,6 +34,7 @@ from benchmarks.tables import (
 )
 
 _PAGES: Final = ("README.md", "docs/benchmarks.md", "docs/operations/deployment.md")
+_BENCHMARKS_PAGE: Final = Path(__file__).parents[1] / "docs/benchmarks.md"
 _TABLES: Final = {**SECTIONS, "one-member": ONE_MEMBER, "three-members": THREE_MEMBERS}
 _HIGHLIGHTS: Final = {
     "everyday-mix-200-cpu": "CPU time per request: Kubernetes' mix at 200/s, three members",
@@ -228,6 +230,17 @@ def _fill_markers(file: Path, parts: Mapping[str, str]) -> None:
     marked = re.compile(r"(<!-- bench (.+?) -->).*?(?=<!-- /bench -->)", re.DOTALL)
     text = marked.sub(lambda found: f"{found[1]}\n\n{parts[found[2]]}\n\n", file.read_text())
     file.write_text(text)
+
+
+def publish_section(name: str, text: str, page: Path = _BENCHMARKS_PAGE) -> None:
+    """Replaces the text between `<!-- NAME bench -->` and `<!-- /NAME bench -->`, for a benchmark
+    whose results are recorded only on the page. Exits if the page lacks these markers.
+    """
+    marked = re.compile(rf"(?<=<!-- {name} bench -->).*(?=<!-- /{name} bench -->)", re.DOTALL)
+    content, count = marked.subn(lambda _: f"\n\n{text}\n\n", page.read_text())
+    if not count:
+        sys.exit(f"{page} lacks the markers `<!-- {name} bench -->` and `<!-- /{name} bench -->`")
+    page.write_text(content)
 
 
 def write_documentation(root: Path) -> None:

@@ -19,7 +19,7 @@ from benchmarks.dataset import COUNT_ALL, DataSet
 from benchmarks.etcd_tool import parse_rate
 from benchmarks.goals import ROWS, ROWS_BY_NAME, AbsoluteGoal, BenchmarkRow, RatioGoal
 from benchmarks.load import LoadError, LoadGenerators
-from benchmarks.report import write_documentation
+from benchmarks.report import publish_section, write_documentation
 from benchmarks.request_costs import Cost, ShapesRun
 from benchmarks.results import SECTIONS, BenchmarkResults, SectionRun, load_runs, save_runs
 from benchmarks.testbed import SHORT, BenchmarkTestbed, WorkloadGroup, call, no_data, single_row
@@ -122,6 +122,18 @@ def _render(checkout: Path, runs: dict[str, SectionRun], page: str) -> str:
     save_runs(checkout / "benchmarks/results.json", runs)
     write_documentation(checkout)
     return (checkout / page).read_text()
+
+
+@pytest.mark.parametrize("name", ["client", "overheads"])
+def test_published_section_replaces_only_itself(checkout: Path, name: str) -> None:
+    page = checkout / "docs/benchmarks.md"
+    before = page.read_text().partition(f"<!-- {name} bench -->")[0]
+    after = page.read_text().partition(f"<!-- /{name} bench -->")[2]
+    publish_section(name, r"new \1", page)
+    expected = f"{before}<!-- {name} bench -->\n\nnew \\1\n\n<!-- /{name} bench -->{after}"
+    assert page.read_text() == expected
+    with pytest.raises(SystemExit, match="lacks the markers"):
+        publish_section("unknown", "new", page)
 
 
 def test_each_section_of_the_page_names_its_own_etcd_version(checkout: Path) -> None:
