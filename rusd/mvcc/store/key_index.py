@@ -10,11 +10,12 @@ from typing import Final
 
 from rusd.runtime.cycle_collector import hide_containers
 
-_SHARD_COUNT: Final = 31
+_SHARD_COUNT: Final = 127
 """The number of dictionaries that the key index is split into.
 
 It is a prime. With a power of two, all keys of a shard would share the low hash bits, and collide
-in its dictionary.
+in its dictionary. All shards grow at about the same time, and several may do so in one request. Up
+to five million keys, each takes about 2 ms for that.
 """
 
 
