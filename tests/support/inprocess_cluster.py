@@ -237,6 +237,15 @@ class InProcessCluster:
         self.dropped.clear()
         self.drop_messages(0)
 
+    def member_environment(self) -> Environment:
+        """Returns an environment in which the test controls the ticks and the network."""
+        return replace(
+            self.environment,
+            has_tick_timer=False,
+            random=_NoElectionRandom(),
+            create_peer_transport=partial(cast(Any, FaultyTransport), self),
+        )
+
     async def start(
         self, id_: int, directory: Path, level: int = MAX_FEATURE_LEVEL
     ) -> ClusterMember:
@@ -263,14 +272,8 @@ class InProcessCluster:
         async def listen(peers: PeerTransport) -> None:
             await peers.listen("127.0.0.1", port)
 
-        environment = replace(
-            self.environment,
-            has_tick_timer=False,
-            random=_NoElectionRandom(),
-            create_peer_transport=partial(cast(Any, FaultyTransport), self),
-        )
         member = await ClusterMember.open_at(
-            directory, *flags, environment=environment, hooks=StartupHooks(listen)
+            directory, *flags, environment=self.member_environment(), hooks=StartupHooks(listen)
         )
         member.disk = BlockableDisk(member.wal)
         self.members[id_] = member
@@ -392,13 +395,7 @@ async def _start_member(
         member = await ClusterMember.open_at(
             directory,
             f"--initial-advertise-peer-urls={local.peerURLs[0]}",
-            environment=replace(
-                cluster.environment,
-                has_tick_timer=False,
-                random=_NoElectionRandom(),
-                create_peer_transport=partial(cast(Any, FaultyTransport), cluster),
-                max_feature_level=level,
-            ),
+            environment=replace(cluster.member_environment(), max_feature_level=level),
             limits=limits,
         )
     member.consensus.leadership.stop()  # only the test moves the leadership

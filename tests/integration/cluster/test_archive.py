@@ -5,7 +5,6 @@ import os
 import random
 import shutil
 import subprocess
-import threading
 import time
 from collections import Counter
 from contextlib import closing, suppress
@@ -17,6 +16,7 @@ import pytest
 
 from rusd.pb import rpc_pb2 as rpc
 from tests.support.cluster.calls import MemberChannel, call_any_member, call_member
+from tests.support.cluster.clients import ClientThreads
 from tests.support.cluster.object_stores import URL, archived_until, object_store
 from tests.support.cluster.store_proxy import Request, Response, error, store_proxy
 from tests.support.members import Cluster, Member, rusd_command, wait_for
@@ -33,11 +33,12 @@ class AcknowledgedPut(NamedTuple):
     time: float
 
 
-class RecordedLoad:
+class RecordedLoad(ClientThreads):
     """Puts random keys continuously, and records the whole keyspace at regular intervals."""
 
     def __init__(self, cluster: Cluster, rng: random.Random, retention_s: float) -> None:
         """Starts the load. Compactions retain `retention_s` seconds of history."""
+        super().__init__()
         self._retention_s = retention_s
         self.retention_frozen_at = math.inf
         """A Unix time after which no more history expires."""
@@ -46,9 +47,7 @@ class RecordedLoad:
         """The recorded keys and values, by revision."""
         self._cluster = cluster
         self._random = rng
-        self._stopped = threading.Event()
-        self._thread = threading.Thread(target=self._run, daemon=True)
-        self._thread.start()
+        self._threads.append(self._spawn(self._run))
 
     def _run(self) -> None:
         number = 0
@@ -73,10 +72,6 @@ class RecordedLoad:
             if old:
                 compaction = rpc.CompactionRequest(revision=old[-1])
                 connection.call(compaction, rpc.CompactionResponse, 2)
-
-    def stop(self) -> None:
-        self._stopped.set()
-        self._thread.join()
 
 
 def restore_member(variables: dict[str, str], directory: Path, *flags: str) -> Member:
@@ -138,6 +133,7 @@ def test_archive_restores_the_cluster_after_all_disks_are_lost(
                 lambda: archived_until(cluster.endpoints_argument) > restorable, 60, "later writes"
             )
             load.stop()
+            assert not load.violations
             hashed = call_any_member(cluster, rpc.HashKVRequest(), rpc.HashKVResponse, 30)
             for member in cluster.members:
                 member.close()

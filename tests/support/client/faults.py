@@ -23,7 +23,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
-from itertools import accumulate, combinations, pairwise
+from itertools import accumulate, combinations
 from pathlib import Path
 from random import Random
 from typing import Any, Final
@@ -46,6 +46,7 @@ from rusd.client import (
 from rusd.client.cache import RangeFollower
 from rusd.client.session import now
 from tests.support.client.bridge import LoopThread
+from tests.support.cluster.chaos.history import LockHold, lock_problems
 from tests.support.cluster.machines import Machines
 from tests.support.members import Member, rusd_command, wait_for
 
@@ -250,12 +251,10 @@ def _inject_fault(fault: str, machines: Machines, victim: Member, other: Member)
 
 
 def _check_intervals(name: str, reports: list[dict[str, Any]]) -> None:
-    intervals = sorted(each for report in reports for each in report["intervals"])
-    assert intervals, f"no {name}"
-    for (_, end, token), (start, _, next_token) in pairwise(intervals):
-        assert end <= start, f"{name} {token} and {next_token} overlap by {end - start:.3f} s"
-        assert token < next_token, f"{name}: token {next_token} came after {token}"
-    print(f"{len(intervals)} {name}: no overlap, increasing tokens")
+    holds = [LockHold(*each) for report in reports for each in report["intervals"]]
+    problems = list(lock_problems(holds))
+    assert not problems, f"{name}: {problems}"
+    print(f"{len(holds)} {name}: no overlap, increasing tokens")
 
 
 def _check_permits(reports: list[dict[str, Any]]) -> None:

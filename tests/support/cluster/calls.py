@@ -1,6 +1,6 @@
 """Unary gRPC calls with deadlines, for tests in which a member may not respond."""
 
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import grpc
 from google.protobuf.message import Message
@@ -74,6 +74,11 @@ def call_any_member(
     except TimeoutError as error:
         raise TimeoutError(f"{error}; {errors[-3:]}") from None
     return found[0]
+
+
+def prefix_range(prefix: bytes) -> dict[str, Any]:
+    """Returns the fields `key` and `range_end` that select a prefix."""
+    return {"key": prefix, "range_end": prefix[:-1] + bytes([prefix[-1] + 1])}
 
 
 def status(member: Member) -> rpc.StatusResponse:

@@ -79,7 +79,7 @@ class CheckedRun:
             log.stop()
 
     def _watch(self, member: Member) -> WatchLog:
-        return WatchLog(member, PREFIX, PREFIX[:-1] + b"0", self._compacted_revision + 1)
+        return WatchLog(member, PREFIX, self._compacted_revision + 1)
 
     def _write_sentinel(self) -> int:
         """Puts a sentinel key and returns its revision. Any later write is a delayed earlier

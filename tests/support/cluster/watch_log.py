@@ -1,16 +1,17 @@
 """A watcher that records all its events, and resumes from its last revision when its member fails.
 
-It watches a range from a start revision. The log must have no gaps or duplicates: it is compared
+It watches a prefix from a start revision. The log must have no gaps or duplicates: it is compared
 with the writers' responses and with the logs from other members.
 """
 
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 import grpc
 
 from rusd.pb import kv_pb2 as kv
 from rusd.pb import rpc_pb2 as rpc
+from tests.support.cluster.calls import prefix_range
 from tests.support.cluster.write_ledger import KeyWrite
 from tests.support.members import Member, wait_for
 from tests.support.methods import WATCH_METHOD
@@ -19,30 +20,24 @@ _RETRY_DELAY_S = 0.1
 _MOVE_TIMEOUT_S = 30.0
 
 
-class WatchLog:
-    """Records one watch on one member. `violations` lists the broken watch guarantees."""
+class EventLog:
+    """The events that one watcher has received. `violations` lists the broken watch guarantees."""
 
-    def __init__(self, member: Member, key: bytes, range_end: bytes, start: int = 1) -> None:
-        self.member = self._connected_to = member
+    def __init__(self, name: str, start: int = 1) -> None:
+        self.name = name
+        self.start = start
         self.events: list[kv.Event] = []
         self.revisions: dict[int, frozenset[KeyWrite]] = {}
         self.violations: list[str] = []
-        self.start = start
-        self._range = (key, range_end)
         self._next_revision = start
         self._last_revision = 0
-        self._stopped = threading.Event()
-        self._call: grpc.Call | None = None
-        self._thread = threading.Thread(target=self._run, daemon=True)
-        self._thread.start()
 
     def await_revision(self, revision: int, seconds: float) -> None:
         """Waits until the log reaches `revision`, which must change a watched key."""
         wait_for(
             lambda: self._last_revision >= revision or bool(self.violations),
             seconds,
-            f"revision {revision} at a watcher on {self.member.name}, which is at "
-            f"{self._last_revision}",
+            f"revision {revision} at a watcher on {self.name}, which is at {self._last_revision}",
         )
 
     @property
@@ -58,9 +53,43 @@ class WatchLog:
             if first <= revision <= last
         }
 
+    def _record(self, events: Sequence[kv.Event]) -> None:
+        """Records the events of one response."""
+        self.events += events
+        received: dict[int, set[KeyWrite]] = {}
+        for event in events:
+            revision = event.kv.mod_revision
+            if received and revision < max(received):
+                self.violations.append(f"{self.name}: {revision} after {max(received)}")
+            is_delete = event.type == kv.Event.DELETE
+            received.setdefault(revision, set()).add(
+                (event.kv.key, None if is_delete else event.kv.value)
+            )
+        for revision, changes in received.items():
+            if revision < self._next_revision:
+                self.violations.append(f"{self.name}: revision {revision} again or late")
+            self.revisions[revision] = frozenset(changes)
+        if received:
+            self._last_revision = max(received)
+            self._next_revision = self._last_revision + 1
+
+
+class WatchLog(EventLog):
+    """Records one watch on one member."""
+
+    def __init__(self, member: Member, prefix: bytes, start: int = 1) -> None:
+        super().__init__(member.name, start)
+        self.member = self._connected_to = member
+        self._prefix = prefix
+        self._stopped = threading.Event()
+        self._call: grpc.Call | None = None
+        self._thread = threading.Thread(target=self._run, daemon=True)
+        self._thread.start()
+
     def move_to(self, member: Member) -> None:
         """Resumes the watch on another member, and waits until it has left the previous one."""
         self.member = member
+        self.name = member.name
 
         def has_moved() -> bool:
             call = self._call
@@ -95,7 +124,7 @@ class WatchLog:
 
     def _read(self, channel: grpc.Channel, finished: threading.Event) -> None:
         create = rpc.WatchCreateRequest(
-            key=self._range[0], range_end=self._range[1], start_revision=self._next_revision
+            **prefix_range(self._prefix), start_revision=self._next_revision
         )
 
         def requests() -> Iterator[rpc.WatchRequest]:
@@ -110,29 +139,10 @@ class WatchLog:
                         f"{self.member.name}: compacted at {self._next_revision}: {response}"
                     )
                 return
-            self._record(response)
-
-    def _record(self, response: rpc.WatchResponse) -> None:
-        self.events += response.events
-        received: dict[int, set[KeyWrite]] = {}
-        for event in response.events:
-            revision = event.kv.mod_revision
-            if received and revision < max(received):
-                self.violations.append(f"{self.member.name}: {revision} after {max(received)}")
-            is_delete = event.type == kv.Event.DELETE
-            received.setdefault(revision, set()).add(
-                (event.kv.key, None if is_delete else event.kv.value)
-            )
-        for revision, changes in received.items():
-            if revision < self._next_revision:
-                self.violations.append(f"{self.member.name}: revision {revision} again or late")
-            self.revisions[revision] = frozenset(changes)
-        if received:
-            self._last_revision = max(received)
-            self._next_revision = self._last_revision + 1
+            self._record(response.events)
 
 
-def check_logs(logs: list[WatchLog], last_revision: int) -> None:
+def check_logs(logs: Sequence[EventLog], last_revision: int) -> None:
     """Asserts that the logs have the same revisions and changes, up to `last_revision`."""
     violations = [fault for log in logs for fault in log.violations]
     assert not violations, violations
@@ -142,6 +152,6 @@ def check_logs(logs: list[WatchLog], last_revision: int) -> None:
             each.between(log.start, last_revision).items() for each in (log, first)
         )
         assert received == expected, (
-            f"watchers on {first.member.name} and {log.member.name} received different events:"
+            f"watchers on {first.name} and {log.name} received different events:"
             f" {sorted(received ^ expected)[:4]}"
         )

@@ -5,7 +5,6 @@ failed write has an unknown outcome, unless there was no connection to send it o
 """
 
 import itertools
-import threading
 import time
 from collections import Counter
 from collections.abc import Sequence
@@ -19,6 +18,7 @@ from rusd.pb import kv_pb2 as kv
 from rusd.pb import rpc_pb2 as rpc
 from tests.sim.history import KeyspaceHistory
 from tests.support.cluster.calls import ATTEMPT_TIMEOUT_S, MemberChannel
+from tests.support.cluster.clients import JOIN_TIMEOUT_S, ClientThreads
 from tests.support.cluster.write_ledger import KeyWrite, WriteLedger
 from tests.support.members import Cluster, Member, wait_for
 from tests.support.methods import UNARY_METHODS
@@ -26,15 +26,15 @@ from tests.support.methods import UNARY_METHODS
 PREFIX = b"w/"
 """The prefix of all keys that the workload writes."""
 CLIENTS = 6
-THREAD_JOIN_TIMEOUT_S = 30.0
 MAX_PAUSE_S = 0.02
 
 
-class RandomWorkload:
+class RandomWorkload(ClientThreads):
     """Client threads that send random operations, and the record of their results."""
 
     def __init__(self, cluster: Cluster, seed: int) -> None:
         """Starts the clients, and waits for their first writes."""
+        super().__init__()
         self.ledger = WriteLedger()
         self._completed: list[tuple[float, float, Message, Any]] = []
         """The end time, start time, request and response of each successful call."""
@@ -44,15 +44,7 @@ class RandomWorkload:
         self._targets = [cluster.members] * CLIENTS
         """The members that each client should use."""
         self._in_use: list[list[Member] | None] = [None] * CLIENTS
-        self._stopped = threading.Event()
-        self._threads = [
-            threading.Thread(
-                target=self._run, args=(number, Random(f"{seed}/{number}")), daemon=True
-            )
-            for number in range(CLIENTS)
-        ]
-        for thread in self._threads:
-            thread.start()
+        self._threads += [self._spawn(self._run, number, seed) for number in range(CLIENTS)]
         self.await_writes(20)
 
     def await_writes(self, count: int, seconds: float = 30.0) -> None:
@@ -68,14 +60,7 @@ class RandomWorkload:
     def move_client(self, number: int, members: list[Member]) -> None:
         """Points a client at other members, and waits until it has left the previous ones."""
         self._targets[number] = members
-        wait_for(lambda: self._in_use[number] is members, THREAD_JOIN_TIMEOUT_S, "a moved client")
-
-    def stop(self) -> None:
-        """Stops the clients and waits for their last responses."""
-        self._stopped.set()
-        for thread in self._threads:
-            thread.join(THREAD_JOIN_TIMEOUT_S)
-            assert not thread.is_alive(), "a client got no response and no error"
+        wait_for(lambda: self._in_use[number] is members, JOIN_TIMEOUT_S, "a moved client")
 
     def check(self, events: Sequence[kv.Event]) -> None:
         """Checks all responses against the watch events of all keys. Call it after `stop`."""
@@ -83,6 +68,7 @@ class RandomWorkload:
             f"{len(self._completed)} responses, {len(self.ledger.acknowledged)} acknowledged "
             f"writes, {len(self._indeterminate)} of unknown outcome; errors: {self.errors}"
         )
+        assert not self.violations, self.violations
         history = KeyspaceHistory()
         for revision, changes in itertools.groupby(events, lambda event: event.kv.mod_revision):
             history.add(revision, list(changes))
@@ -97,7 +83,8 @@ class RandomWorkload:
                     f"{value!r} came too early"
                 )
 
-    def _run(self, number: int, random: Random) -> None:
+    def _run(self, number: int, seed: int) -> None:
+        random = Random(f"{seed}/{number}")
         connections: list[MemberChannel] = []
         member_index = number
         for count in itertools.count():

@@ -6,15 +6,7 @@ applied, at which revision, and how often.
 
 import threading
 from collections import Counter
-from collections.abc import Iterator
 from dataclasses import dataclass, field
-
-import grpc
-
-from rusd.pb import kv_pb2 as kv
-from rusd.pb import rpc_pb2 as rpc
-from tests.support.compat.client import RESPONSE_TIMEOUT_S
-from tests.support.methods import WATCH_METHOD
 
 KeyWrite = tuple[bytes, bytes | None]
 """A key and its new value, or None where it is deleted."""
@@ -44,42 +36,6 @@ class WriteLedger:
                     f"{revision}: {self.acknowledged[revision]} and {changes}"
                 )
             self.acknowledged[revision] = changes
-
-
-def read_history(
-    channel: grpc.Channel, start: int, end: int
-) -> Iterator[tuple[int, frozenset[KeyWrite]]]:
-    """Yields the changes of each revision from `start` to `end` inclusive, read through a watch."""
-    if start > end:
-        return
-    create = rpc.WatchCreateRequest(key=b"\0", range_end=b"\0", start_revision=start)
-    finished = threading.Event()
-
-    def requests() -> Iterator[rpc.WatchRequest]:
-        yield rpc.WatchRequest(create_request=create)
-        finished.wait()
-
-    call = WATCH_METHOD.bind(channel)(requests(), timeout=2 * RESPONSE_TIMEOUT_S)
-    try:
-        newest = start
-        changes = set[KeyWrite]()
-        for response in call:
-            assert not response.canceled, response
-            for event in response.events:
-                revision = event.kv.mod_revision
-                assert revision >= newest, f"revision {revision} after {newest}"
-                if revision != newest:
-                    yield newest, frozenset(changes)
-                    changes = set()
-                    newest = revision
-                put = event.type == kv.Event.PUT
-                changes.add((event.kv.key, event.kv.value if put else None))
-            if response.events and newest >= end:
-                yield newest, frozenset(changes)
-                return
-    finally:
-        finished.set()
-        call.cancel()
 
 
 def check_history(ledger: WriteLedger, seen: dict[int, frozenset[KeyWrite]], start: int) -> None:

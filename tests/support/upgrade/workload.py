@@ -12,9 +12,8 @@ import threading
 import time
 from bisect import bisect
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
 from typing import Any, Final
@@ -23,9 +22,13 @@ import grpc
 from google.protobuf.message import Message
 
 from rusd.pb import rpc_pb2 as rpc
+from rusd.pb.kv_pb2 import Event, KeyValue
 from tests.support.cluster.calls import wait_hashes_agree
-from tests.support.cluster.write_ledger import KeyWrite, WriteLedger, check_history, read_history
+from tests.support.cluster.clients import ClientThreads
+from tests.support.cluster.watch_log import EventLog, WatchLog, check_logs
+from tests.support.cluster.write_ledger import KeyWrite, WriteLedger, check_history
 from tests.support.members import Cluster, wait_for
+from tests.support.methods import UNARY_METHODS
 from tests.support.timing import time_limit
 
 PREFIX: Final = "/load/"
@@ -54,16 +57,15 @@ class RequestRecord:
     error: str = ""
 
 
-@dataclass
-class UpgradeWorkload:
-    """The clients of the workload, and the record of their requests and failures."""
+class UpgradeWorkload(ClientThreads):
+    """The clients of the workload, and the record of their requests."""
 
-    cluster: Cluster
-    etcdctl: Path
-    record: WriteLedger = field(default_factory=WriteLedger)
-    calls: list[RequestRecord] = field(default_factory=list)
-    failures: list[str] = field(default_factory=list)
-    stop_event: threading.Event = field(default_factory=threading.Event)
+    def __init__(self, cluster: Cluster, etcdctl: Path) -> None:
+        super().__init__()
+        self.cluster = cluster
+        self.etcdctl = etcdctl
+        self.record = WriteLedger()
+        self.calls: list[RequestRecord] = []
 
     def etcdctl_command(self, *arguments: str) -> list[str]:
         """Returns an etcdctl command line with all endpoints."""
@@ -87,12 +89,24 @@ class UpgradeWorkload:
         command = self.etcdctl_command(*arguments)
         return subprocess.check_output(command, env=self.environment, text=True)
 
+    def start(self, stack: ExitStack) -> None:
+        """Starts the clients, which run until `stop` or until `stack` is closed."""
+        balanced = stack.enter_context(self._channel("round_robin"))
+        sticky = stack.enter_context(self._channel("pick_first"))
+        stack.callback(self.stop)
+        self._threads.append(self._spawn(self._put_with_etcdctl))
+        self._threads += [
+            self._spawn(self._put_and_read, channel, name, worker)
+            for name, channel in (("balanced", balanced), ("sticky", sticky))
+            for worker in range(_CONCURRENCY)
+        ]
+
     # The clients.
 
-    def put_with_etcdctl(self) -> None:
+    def _put_with_etcdctl(self) -> None:
         """Puts keys in a loop, each with a new etcdctl process."""
         for number in itertools.count():
-            if self.stop_event.is_set():
+            if self._stopped.is_set():
                 return
             key = f"{PREFIX}etcdctl/{number % 50}"
             value = str(number)
@@ -113,10 +127,8 @@ class UpgradeWorkload:
             if not error:
                 self.record.acknowledge(json.loads(done.stdout)["header"]["revision"], changes)
 
-    def call_with_grpcio(self, name: str, policy: str) -> None:
-        """Sends `_CONCURRENCY` requests at a time on one channel with the given load balancing
-        policy.
-        """
+    def _channel(self, policy: str) -> grpc.Channel:
+        """Opens a channel to all members, with the given load balancing policy."""
         certificates = self.cluster.certificates
         options: list[tuple[str, object]] = [
             ("grpc.use_local_subchannel_pool", 1),
@@ -127,44 +139,29 @@ class UpgradeWorkload:
         ]
         target = f"ipv4:{self.cluster.endpoints_argument}"
         if certificates is None:
-            channel = grpc.insecure_channel(target, options)
-        else:
-            channel = grpc.secure_channel(target, certificates.grpc_credentials(), options)
-        with channel, ThreadPoolExecutor(_CONCURRENCY) as pool:
-            for done in [
-                pool.submit(self._put_and_read, channel, name, each) for each in range(_CONCURRENCY)
-            ]:
-                done.result()
+            return grpc.insecure_channel(target, options)
+        return grpc.secure_channel(target, certificates.grpc_credentials(), options)
 
     def _put_and_read(self, channel: grpc.Channel, name: str, worker: int) -> None:
         """Puts this worker's keys in a loop, and reads each one back."""
-        put = channel.unary_unary(
-            "/etcdserverpb.KV/Put",
-            request_serializer=rpc.PutRequest.SerializeToString,
-            response_deserializer=rpc.PutResponse.FromString,
-        )
-        read = channel.unary_unary(
-            "/etcdserverpb.KV/Range",
-            request_serializer=rpc.RangeRequest.SerializeToString,
-            response_deserializer=rpc.RangeResponse.FromString,
-        )
         for number in itertools.count():
-            if self.stop_event.wait(_REQUEST_INTERVAL_S):
+            if self._stopped.wait(_REQUEST_INTERVAL_S):
                 return
             key = f"{PREFIX}{name}/{worker}/{number % 9}".encode()
             value = str(number).encode()
             changes: frozenset[KeyWrite] = frozenset({(key, value)})
             self.record.attempt(changes)
-            response = self._send_request(f"{name} put", put, rpc.PutRequest(key=key, value=value))
+            response = self._send_request(
+                f"{name} put", channel, rpc.PutRequest(key=key, value=value)
+            )
             if response is not None:
                 self.record.acknowledge(response.header.revision, changes)
-                found = self._send_request(f"{name} read", read, rpc.RangeRequest(key=key))
+                found = self._send_request(f"{name} read", channel, rpc.RangeRequest(key=key))
                 if found is not None and [each.value for each in found.kvs] != [value]:
-                    self.failures.append(f"{name} put {value!r}, and read {found}")
+                    self.violations.append(f"{name} put {value!r}, and read {found}")
 
-    def _send_request(
-        self, client: str, method: grpc.UnaryUnaryMultiCallable, request: Message
-    ) -> Any:
+    def _send_request(self, client: str, channel: grpc.Channel, request: Message) -> Any:
+        method = UNARY_METHODS[type(request)].bind(channel)
         started_at = time.monotonic()
         response = None
         error = ""
@@ -176,12 +173,11 @@ class UpgradeWorkload:
         return response
 
 
-class EtcdctlWatch:
+class EtcdctlWatch(EventLog):
     """An `etcdctl watch` process that runs throughout the workload."""
 
     def __init__(self, load: UpgradeWorkload) -> None:
-        self.changes_by_revision: dict[int, frozenset[KeyWrite]] = {}
-        self.failures: list[str] = []
+        super().__init__("etcdctl")
         self._process = subprocess.Popen(
             load.etcdctl_command("watch", "--prefix", PREFIX, "--rev", "1", "-w", "json"),
             env=load.environment,
@@ -197,43 +193,23 @@ class EtcdctlWatch:
         with self._process as process:
             for line in process.stdout or ():
                 if line.startswith("{"):
-                    self._record_events(line)
+                    self._record(list(map(_parse_event, json.loads(line).get("Events") or ())))
                 else:
-                    self.failures.append(f"etcdctl watch printed: {line.strip()}")
-
-    def _record_events(self, line: str) -> None:
-        changes: dict[int, set[KeyWrite]] = {}
-        for event in json.loads(line).get("Events") or ():
-            item = event["kv"]
-            value = None if event.get("type") else base64.b64decode(item.get("value", ""))
-            changes.setdefault(item["mod_revision"], set()).add(
-                (base64.b64decode(item["key"]), value)
-            )
-        for revision, changed in changes.items():
-            if self.changes_by_revision and revision <= max(self.changes_by_revision):
-                self.failures.append(f"etcdctl watch: revision {revision} again, or late")
-            self.changes_by_revision[revision] = frozenset(changed)
-
-    def await_revision(self, revision: int) -> None:
-        """Waits for an event at `revision`. Raises AssertionError, with etcdctl's output, if none
-        arrives.
-        """
-        with suppress(TimeoutError):
-            wait_for(
-                lambda: revision in self.changes_by_revision or not self._thread.is_alive(),
-                _TIMEOUT_S,
-                "",
-            )
-        assert revision in self.changes_by_revision, (
-            f"etcdctl watch has seen revision {max(self.changes_by_revision, default=0)},"
-            f" not {revision}; its exit status is {self._process.poll()}; {self.failures}"
-        )
+                    self.violations.append(f"etcdctl watch printed: {line.strip()}")
 
     def close(self) -> None:
         """Terminates the process."""
         while self._thread.is_alive():  # it may just be starting another process
             self._process.terminate()
             self._thread.join(_POLL_INTERVAL_S)
+
+
+def _parse_event(event: dict[str, Any]) -> Event:
+    """Converts an event that etcdctl has printed as JSON."""
+    fields = event["kv"]
+    key, value = (base64.b64decode(fields.get(name, "")) for name in ("key", "value"))
+    item = KeyValue(key=key, value=value, mod_revision=fields["mod_revision"])
+    return Event(type=event.get("type", Event.PUT), kv=item)
 
 
 class EtcdctlKeepAlive:
@@ -309,11 +285,6 @@ def run_under_load(
     lacks an acknowledged write. Requests may wait for another `outage` seconds.
     """
     load = UpgradeWorkload(cluster, etcdctl)
-    clients = [
-        threading.Thread(target=load.put_with_etcdctl),
-        threading.Thread(target=load.call_with_grpcio, args=("balanced", "round_robin")),
-        threading.Thread(target=load.call_with_grpcio, args=("sticky", "pick_first")),
-    ]
     with ExitStack() as stack:
         starvation = CpuStarvationMonitor(cluster)
         stack.callback(starvation.close)
@@ -321,10 +292,7 @@ def run_under_load(
         stack.callback(watch.close)
         keep_alive = EtcdctlKeepAlive(load)
         stack.callback(keep_alive.close)
-        for client in clients:
-            client.start()
-            stack.callback(client.join)
-        stack.callback(load.stop_event.set)
+        load.start(stack)
         wait_for(lambda: len(load.calls) > _BASELINE_REQUEST_COUNT, _TIMEOUT_S, "load")
         started_at = time.monotonic()
         work()
@@ -334,17 +302,21 @@ def run_under_load(
             _TIMEOUT_S,
             "load",
         )
-        load.stop_event.set()
-        for client in clients:
-            client.join()
-        newest = max(load.record.acknowledged)
-        watch.await_revision(newest)
+        load.stop()
         assert load.run_etcdctl("get", _LEASED_KEY, "--keys-only").strip() == _LEASED_KEY, (
             "the lease was lost"
         )
-    failures = load.failures + watch.failures + keep_alive.failures
+        # New watchers read each member's history, as it is stored now.
+        stored = [WatchLog(member, PREFIX.encode()) for member in cluster.members]
+        for log in stored:
+            stack.callback(log.stop)
+        newest = max(load.record.acknowledged)
+        for each in (watch, *stored):
+            each.await_revision(newest, _TIMEOUT_S)
+    failures = load.violations + keep_alive.failures
     assert not failures, failures
-    _check_histories(cluster, load, watch, newest)
+    check_logs([watch, *stored], newest)
+    check_history(load.record, watch.revisions, 1)
     wait_hashes_agree(cluster)
     _check_requests(load.calls, started_at, outage, starvation)
 
@@ -370,25 +342,6 @@ def _check_requests(
     report = f"{_format_report(calls, started_at)}\nlongest wait: {max(waits.values()):.3f} s"
     print(report)
     assert not affected, f"{_format_report(affected, started_at)}\nof {report}"
-
-
-def _check_histories(
-    cluster: Cluster, load: UpgradeWorkload, watch: EtcdctlWatch, newest: int
-) -> None:
-    """Checks the events that etcdctl received, and each member's history, against the acknowledged
-    writes.
-    """
-    check_history(load.record, watch.changes_by_revision, 1)
-    for member in cluster.members:
-        with member.channel() as channel:
-            member_history = {
-                revision: changes
-                for revision, changes in read_history(channel, 1, newest)
-                if any(key.startswith(PREFIX.encode()) for key, _ in changes)
-            }
-        assert member_history == watch.changes_by_revision, (
-            f"{member.name} has another history than etcdctl watch has seen"
-        )
 
 
 def _format_report(calls: list[RequestRecord], started_at: float) -> str:

@@ -18,7 +18,7 @@ from rusd.pb.quota_pb2 import PrefixQuota, QuotaChangeResponse
 from rusd.pki.authority import LOCAL_HOSTS, CertificateAuthority, Credential
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from tests.support.certificates import Certificates
-from tests.support.cluster.calls import MemberChannel, call_any_member, call_member
+from tests.support.cluster.calls import MemberChannel, call_any_member, call_member, prefix_range
 from tests.support.cluster.chaos import mixed_load as clients
 from tests.support.cluster.machines import Machines
 from tests.support.cluster.object_stores import URL, ObjectStoreServer
@@ -116,7 +116,7 @@ class Deployment:
             (clients.TENANT, Permission.READWRITE, clients.TENANT_PREFIX),
             (clients.TENANT, Permission.READ, clients.SECRETS_PREFIX),
         ):
-            permission = Permission(permType=kind, **clients.prefix_range(prefix))
+            permission = Permission(permType=kind, **prefix_range(prefix))
             requests.append(rpc.AuthRoleGrantPermissionRequest(name=name, perm=permission))
         for request in (*requests, rpc.AuthEnableRequest()):
             call_member(self.members[0], request, UNARY_METHODS[type(request)].response)
@@ -189,7 +189,7 @@ class Deployment:
                     if is_full := error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED:
                         break
                 time.sleep(0.1)  # limits the write rate
-        delete = rpc.DeleteRangeRequest(**clients.prefix_range(_FILLER_PREFIX))
+        delete = rpc.DeleteRangeRequest(**prefix_range(_FILLER_PREFIX))
         call_any_member(self._cluster, delete, rpc.DeleteRangeResponse, OPERATION_TIMEOUT_S)
         assert is_full, "twice the quota was written without an alarm"
 

@@ -1,10 +1,9 @@
 """The clients of the chaos test."""
 
 import sys
-import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from random import Random
 from typing import Any
 
@@ -12,6 +11,7 @@ import grpc
 
 from rusd.pb import rpc_pb2 as rpc
 from tests.support.cluster.calls import MemberChannel
+from tests.support.cluster.clients import ClientThreads, FailoverClient
 from tests.support.members import Member
 from tests.support.methods import KEEP_ALIVE_METHOD, UNARY_METHODS
 
@@ -20,43 +20,22 @@ LEASE_HOLDERS = 3
 KEYS_PER_WRITER = 12
 
 
-class FailoverClient:
-    """A client that uses one member until a request fails, and then switches to the next."""
-
-    def __init__(self, members: Sequence[Member], member_index: int) -> None:
-        self._members = members
-        self._member_index = member_index % len(members)
-        self.connection = MemberChannel(members[self._member_index])
-        """The channel to the current member. It connects on first use."""
-
-    def fail_over(self) -> None:
-        """Switches to the next member, with the certificates that are current now."""
-        self.close()
-        self._member_index = (self._member_index + 1) % len(self._members)
-        self.connection = MemberChannel(self._members[self._member_index])
-
-    def close(self) -> None:
-        self.connection.close()
-
-
-class ChaosLoad:
+class ChaosLoad(ClientThreads):
     """Threads that write objects and renew leases."""
 
+    clients_may_block = True  # a lock holder may be left with a fenced cluster
     max_write_pause_s = 0.4
     lease_ttl_s = 10
     timeout_s = 1.0
     """After this timeout, a client switches to the next member."""
 
     def __init__(self, members: Sequence[Member], seed: int) -> None:
+        super().__init__()
         self.seconds_with_writes: set[int] = set()
         """Seconds of the monotonic clock in which a write was acknowledged."""
-        self.violations: list[str] = []
-        """Descriptions of acknowledged writes and lease renewals that were not honored."""
         self.acknowledged = self.errors = 0
         self._members = members
         self._seed = seed
-        self._stopped = threading.Event()
-        self._threads: list[threading.Thread] = []
 
     def start(self) -> None:
         """Starts the clients."""
@@ -66,27 +45,9 @@ class ChaosLoad:
             for number in range(count)
         ]
 
-    def _spawn(self, client: Callable[[int], None], number: int) -> threading.Thread:
-        def run() -> None:
-            try:
-                client(number)
-            except Exception as error:
-                self.violations.append(f"the client {client.__name__} failed: {error!r}")
-                raise
-
-        thread = threading.Thread(target=run, daemon=True)
-        thread.start()
-        return thread
-
     def _call(self, client: FailoverClient, request: Any, timeout_s: float) -> Any:
         """Reads or writes keys. Raises grpc.RpcError."""
         return client.connection.call(request, UNARY_METHODS[type(request)].response, timeout_s)
-
-    def stop(self) -> None:
-        """Stops the clients."""
-        self._stopped.set()
-        for thread in self._threads:
-            thread.join(30)
 
     def _write(self, writer: int) -> None:
         """Updates objects with compare-and-swap on the mod revision, as Kubernetes does."""

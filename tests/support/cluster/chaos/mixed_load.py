@@ -14,9 +14,10 @@ from rusd.client import Client, OutcomeUnknownError, Put, SessionLostError, Unav
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.kv_pb2 import KeyValue
 from tests.support.certificates import Certificates
-from tests.support.cluster.calls import MemberChannel
+from tests.support.cluster.calls import MemberChannel, prefix_range
 from tests.support.cluster.chaos.history import REGISTRY_PREFIX, ChaosHistory, LockHold
-from tests.support.cluster.chaos.load import WRITERS, ChaosLoad, FailoverClient
+from tests.support.cluster.chaos.load import WRITERS, ChaosLoad
+from tests.support.cluster.clients import FailoverClient
 from tests.support.members import Member, wait_for
 from tests.support.methods import UNARY_METHODS, WATCH_METHOD
 
@@ -42,11 +43,6 @@ _BURST_TIMEOUT_S = 2.0
 _PAGE_KEYS: Final = 500
 _SWITCH_RATE: Final = 0.02
 """The share of calls after which a client changes members, so that they stay spread over all."""
-
-
-def prefix_range(prefix: bytes) -> dict[str, Any]:
-    """Returns the fields `key` and `range_end` that select a prefix."""
-    return {"key": prefix, "range_end": prefix[:-1] + bytes([prefix[-1] + 1])}
 
 
 def read_all_keys(member: Member, revision: int) -> Iterator[KeyValue]:
@@ -76,7 +72,7 @@ class MixedLoad(ChaosLoad):
         self._secret_count = 0
         self._random = Random(seed)
         self._is_watching = True
-        self._watcher = self._spawn(self._watch, 0)
+        self._watcher = self._spawn(self._watch)
 
     def preload(self, size_bytes: int) -> None:
         """Writes incompressible objects."""
@@ -105,8 +101,8 @@ class MixedLoad(ChaosLoad):
     def start(self) -> None:
         super().start()
         self._threads += [
-            self._spawn(self._serve_controllers, 0),
-            self._spawn(self._abuse, 0),
+            self._spawn(self._serve_controllers),
+            self._spawn(self._abuse),
             *(self._spawn(self._increment_under_lock, n) for n in range(_LOCK_HOLDERS)),
         ]
 
@@ -128,7 +124,7 @@ class MixedLoad(ChaosLoad):
             client.fail_over()
         return response
 
-    def _watch(self, _number: int) -> None:
+    def _watch(self) -> None:
         """Watches all keys, and resumes on the next member every few seconds."""
         with closing(FailoverClient(self._members, 0)) as client:
             while self._is_watching:
@@ -142,7 +138,7 @@ class MixedLoad(ChaosLoad):
                 client.fail_over()
                 time.sleep(0.1)  # limits the rate of reconnections
 
-    def _serve_controllers(self, _number: int) -> None:
+    def _serve_controllers(self) -> None:
         """Reads and rewrites cold objects, lists hot ones, and creates events that expire."""
         random = self._random
         lease = 0
@@ -204,7 +200,7 @@ class MixedLoad(ChaosLoad):
                 if (end := now if lock.is_valid else min(now, valid_until)) > begin:
                     self.lock_holds.append(LockHold(begin, end, lock.token))
 
-    def _abuse(self, _number: int) -> None:
+    def _abuse(self) -> None:
         """Sends bursts of calls to random members, beside watches that it never reads."""
         create = rpc.WatchCreateRequest(**prefix_range(SECRETS_PREFIX), prev_kv=True)
         watches = [rpc.WatchRequest(create_request=create)] * _BURST_CALLS
