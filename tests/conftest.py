@@ -5,12 +5,14 @@ tests, and `-m` overrides both. Directories run in parallel, and single files in
 """
 
 import faulthandler
+import fcntl
 import gc
 import os
 import subprocess
 import tempfile
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, chdir
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import ExitStack, chdir, contextmanager
+from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -118,14 +120,51 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     """Keeps `make test` from importing modules without quick tests, whose packages it lacks."""
     if not EXTENSIONS and collection_path.name in ("extensions", "standby", "console"):
         return True
-    if not _needs_only_pypi(config) or _is_in_quick_directory(collection_path):
+    if not _needs_only_pypi(config) or _is_in(collection_path, _QUICK_DIRECTORIES):
         return None
     files = collection_path.rglob("test_*.py") if collection_path.is_dir() else [collection_path]
     return None if any(b"mark.quick" in file.read_bytes() for file in files) else True
 
 
-def _is_in_quick_directory(path: Path) -> bool:
-    return any(map(path.is_relative_to, _QUICK_DIRECTORIES))
+@cache
+def _is_in(path: Path, directories: tuple[Path, ...]) -> bool:
+    return any(map(path.is_relative_to, directories))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Pauses the garbage collector, which would walk all collected tests again and again."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, object, object]:
+    """Lets one worker compile a module and its imports, so that the others find the bytecode.
+
+    In a fresh clone, compiling takes several times as long as the rest of the collection.
+    """
+    if not isinstance(collector, pytest.Module):
+        return (yield)
+    with _one_process_at_a_time(collector.path):
+        return (yield)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems() -> Generator[None, None, None]:
+    """Lets one worker fill Hypothesis's cache of constants, for which it parses all of rusd."""
+    with _one_process_at_a_time(Path(__file__)):
+        return (yield)
+
+
+@contextmanager
+def _one_process_at_a_time(path: Path) -> Iterator[None]:
+    with path.open() as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        yield
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
@@ -142,10 +181,10 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     need etcd or helm. A test that gets those with `getfixturevalue` must carry the marker itself.
     """
     is_marked_quick = item.get_closest_marker("quick")
-    is_quick = is_marked_quick or _is_in_quick_directory(item.path)
+    is_quick = is_marked_quick or _is_in(item.path, _QUICK_DIRECTORIES)
     if not is_quick or _FETCHING_FIXTURES.intersection(getattr(item, "fixturenames", ())):
         item.add_marker("slow")
-    elif any(map(item.path.is_relative_to, _MEDIUM_DIRECTORIES)) and not is_marked_quick:
+    elif _is_in(item.path, _MEDIUM_DIRECTORIES) and not is_marked_quick:
         item.add_marker("medium")
     if not EXTENSIONS and item.get_closest_marker("extensions"):
         item.add_marker(pytest.mark.skip(_NO_EXTENSIONS))
