@@ -1,6 +1,6 @@
 """Test selection, and the options and fixtures of the tests that run whole servers.
 
-A plain `pytest` runs the tests of `make test`. Paths on the command line also select their other
+A plain `pytest` runs the tests of `make test`. Paths on the command line select all their
 tests, and `-m` overrides both. Directories run in parallel, and single files in this process.
 """
 
@@ -90,7 +90,7 @@ def pytest_configure(config: pytest.Config) -> None:
     raise_limit()  # the usual 1024 are too few for the members that run in this process
     config.stash[_UNCAPTURED_STDERR] = os.dup(2)
     if config.option.markexpr == _QUICK_MARKERS and config.option.file_or_dir:
-        config.option.markexpr = "not soak"
+        config.option.markexpr = ""
     if _needs_only_pypi(config):
         os.environ[QUICK_RUN_VARIABLE] = "1"
 
@@ -112,8 +112,8 @@ def pytest_timeout_cancel_timer() -> None:
 
 
 def _needs_only_pypi(config: pytest.Config) -> bool:
-    """Returns whether only quick or medium tests are selected."""
-    return bool(config.option.markexpr.endswith((_QUICK_MARKERS, "not (slow or soak)")))
+    """Returns whether no slow test is selected."""
+    return bool(config.option.markexpr.endswith((_QUICK_MARKERS, "not (slow or soak)", "not slow")))
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -190,6 +190,19 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker(pytest.mark.skip(_NO_EXTENSIONS))
     if item.get_closest_marker("interpreted") and is_compiled():
         item.add_marker(pytest.mark.skip("compiled code cannot be patched"))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem() -> Generator[None, object, object]:
+    """Implements the marker `soak_except`. Fails the collection if it names an unknown case."""
+    cases = yield
+    if isinstance(cases, list) and cases and (mark := cases[0].get_closest_marker("soak_except")):
+        by_id = {each.callspec.id: each for each in cases}
+        if unknown := set(mark.args) - by_id.keys():
+            pytest.fail(f"{cases[0].originalname} has no case {unknown}", pytrace=False)
+        for name in by_id.keys() - set(mark.args):
+            by_id[name].add_marker("soak")
+    return cases
 
 
 def require_extensions() -> None:

@@ -23,7 +23,9 @@ _original_enter: Final = mock._patch.__enter__
 def pytest_configure() -> None:
     """Fails the run if rusd is not compiled, and checks the patches of pytest and of `mock`."""
     if not is_compiled():
-        raise pytest.UsageError("the imported rusd is not compiled; run `make slow ONLY=compiled`")
+        raise pytest.UsageError(
+            "the imported rusd is not compiled; run `make soak ONLY=tests/compiled`"
+        )
     pytest.MonkeyPatch.setattr = _checked_setattr
     mock._patch.__enter__ = _checked_enter
 

@@ -99,8 +99,10 @@ _CHAOS: Final = "GRPC_VERBOSITY=ERROR python -m tests.support.cluster.chaos"
 """Without the variable, grpcio logs each rejected certificate."""
 _KILL_TESTS: Final = "tests/integration/cluster/test_kill.py"
 _SOAK_TEST_DIRECTORIES: Final = (
-    "tests/compat", "tests/integration/cluster", "tests/integration/standby", "tests/sim",
+    "tests/compat", "tests/integration/cluster", "tests/integration/standby",
 )  # fmt: skip
+_TEST_COMPILED: Final = "tests/support/test-compiled $VENV/tested"
+_ROLLING_TESTS: Final = "tests/integration/upgrade/test_rolling.py"
 _GUARD_TESTS: Final = (
     "tests/unit", "tests/integration/client", "tests/integration/helm", "tests/integration/standby",
     *(f"tests/integration/cluster/test_{name}.py"
@@ -122,7 +124,13 @@ SLOW: Final = {
         build=Build.INTERPRETED,
     ),
     "tests": Job("python -m pytest -m 'slow and not soak'"),
-    "compiled": Job("tests/support/test-compiled $VENV/tested", ("cc",), build=Build.OWN),
+    # Only the compiled build can differ from the interpreted one, or check types at run time.
+    "compiled": Job(
+        f"{_TEST_COMPILED} -n2 tests/sim/test_builds.py"
+        " tests/fuzz/test_fuzz.py::test_random_calls_cause_no_failure_or_divergence",
+        ("cc",),
+        build=Build.OWN,
+    ),
 }
 
 SOAK: Final = {
@@ -241,10 +249,25 @@ SOAK: Final = {
         needs_root=True,
         checks="`rusd.client` while members fail",
     ),
+    "tests/interpreted": Job(
+        "pytest -m 'not slow'",
+        build=Build.INTERPRETED,
+        checks="all tests that need only PyPI",
+    ),
+    # The ignored packages use no compiled module. The simulator's other tests would repeat their
+    # interpreted runs, as test_builds.py shows.
+    "tests/compiled": Job(
+        f"{_TEST_COMPILED} tests/fuzz/test_fuzz.py tests/sim/core tests/sim/test_builds.py"
+        " tests/sim/test_scripts.py tests/unit --ignore=tests/unit/cli --ignore=tests/unit/config"
+        " --ignore=tests/unit/kubernetes --ignore=tests/unit/runtime/log",
+        ("cc",),
+        build=Build.OWN,
+        checks="the unit tests on the compiled build",
+    ),
     **{
         f"tests/{part}": Job(
-            f"{_WITH_ETCD} python -m pytest -n0 -m soak {paths}",
-            checks="the tests marked `soak`, including the commands in the documentation",
+            f"{_WITH_ETCD} python -m pytest -n0 -m 'slow and soak' {paths}",
+            checks="the slow tests marked `soak`, including the commands in the documentation",
         )
         for part, paths in (
             *((Path(each).name, each) for each in _SOAK_TEST_DIRECTORIES),
@@ -259,7 +282,7 @@ SOAK: Final = {
         checks="that a test fails when a safety guard is disabled",
     ),
     "mutations/sample": Job(
-        "make coverage PYTEST_ARGS=\"-m 'not (slow or soak)' --ignore=tests/sim\";"
+        "make coverage PYTEST_ARGS=\"-m 'not slow' --ignore=tests/sim\";"
         " python -m tests.mutation sample $VENV/coverage/data --seed $SEED --record",
         build=Build.INTERPRETED,
         checks="branch coverage, and the share of random mutants that the tests kill",
@@ -287,7 +310,8 @@ SOAK: Final = {
     "timing": Job(
         "RUSD_TEST_TIMING=1 python -m pytest -n0 tests/compat/test_tracing.py"
         " tests/fuzz/test_loop_latency.py tests/unit/auth/test_token_fuzz.py"
-        " tests/integration/upgrade",
+        f" {_ROLLING_TESTS}::test_rolling_upgrade_does_not_affect_clients"
+        f" {_ROLLING_TESTS}::test_rollback_does_not_affect_clients",
         checks="the tests' limits on elapsed and CPU time",
     ),
     "benchmarks/server": Job(

@@ -26,7 +26,7 @@ def etcd(lab: Lab, etcd37_command: tuple[str, ...]) -> Member:
     params=[
         pytest.param("etcd37", marks=pytest.mark.slow),
         "rusd",
-        pytest.param("etcd", marks=pytest.mark.soak),
+        pytest.param("etcd", marks=[pytest.mark.slow, pytest.mark.soak]),
     ]
 )
 def source(lab: Lab, request: pytest.FixtureRequest) -> Member:
