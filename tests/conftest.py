@@ -198,7 +198,8 @@ def pytest_pycollect_makeitem() -> Generator[None, object, object]:
     cases = yield
     if isinstance(cases, list) and cases and (mark := cases[0].get_closest_marker("soak_except")):
         by_id = {each.callspec.id: each for each in cases}
-        if unknown := set(mark.args) - by_id.keys():
+        # Some cases do not exist without the extensions.
+        if EXTENSIONS and (unknown := set(mark.args) - by_id.keys()):
             pytest.fail(f"{cases[0].originalname} has no case {unknown}", pytrace=False)
         for name in by_id.keys() - set(mark.args):
             by_id[name].add_marker("soak")

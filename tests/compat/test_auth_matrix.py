@@ -204,6 +204,7 @@ def auth_servers(
         ]
 
 
+@pytest.mark.medium
 def test_auth_matrix_covers_every_etcd_method() -> None:
     assert {row.path for row in AUTH_MATRIX} == {
         each for each in METHODS if each.startswith(_ETCD_SERVICE_PREFIXES)

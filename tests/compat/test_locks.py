@@ -75,6 +75,7 @@ def has_keys(client: CompatClient, name: bytes, count: int) -> bool:
     return len(queued_keys(client, name)) == count
 
 
+@pytest.mark.medium
 def test_lock_is_granted_in_request_order(server: Member, client: CompatClient) -> None:
     name = b"order"
     first = client.call("Lock", lock.LockRequest(name=name, lease=grant_lease(client)))

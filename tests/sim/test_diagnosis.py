@@ -1,5 +1,7 @@
 """What `rusd doctor` and `rusd conflict show` say about simulated members is true."""
 
+import pytest
+
 from rusd.diagnosis import cluster_checks
 from tests.sim import matrix
 from tests.sim.archive import START_UNIX_TIME
@@ -7,6 +9,7 @@ from tests.sim.runner import find_violation
 from tests.sim.testbed import ClusterTestbed
 
 
+@pytest.mark.soak
 def test_disk_matrix_catches_a_doctor_that_takes_serving_members_for_stopped(monkeypatch):
     case = "bootstrapped: m1 foreign, m2 intact, m3 intact"
     seed = list(map(str, matrix.CASES)).index(case)

@@ -91,6 +91,7 @@ def bed() -> Iterator[LeadershipTestbed]:
 # Gray failures.
 
 
+@pytest.mark.soak_except("stuck-inbound")
 @pytest.mark.parametrize("links", ["12 13", "21 31"], ids=["outbound", "inbound"])
 @pytest.mark.parametrize(
     "fault", [MTU_BLACK_HOLE, STUCK_CONNECTION, THROTTLED], ids=["mtu", "stuck", "throttled"]
@@ -128,6 +129,7 @@ def test_leader_without_commit_progress_steps_down_although_probes_pass(
     assert bed.world.run_until(lambda: key in bed.acknowledged_keys, 1)
 
 
+@pytest.mark.soak_except("proposals")
 @pytest.mark.parametrize("link", ["12", "21"], ids=["appends", "proposals"])
 def test_leadership_moves_to_voter_that_reaches_all(bed: LeadershipTestbed, link: str) -> None:
     bed.begin()
@@ -175,6 +177,7 @@ def test_links_check_is_incomplete_while_two_followers_are_disconnected(
     assert passes()
 
 
+@pytest.mark.soak_except("throttled")
 @pytest.mark.parametrize(
     "fault", [DELAYED, GrayFault(bytes_per_s=2500)], ids=["delayed", "throttled"]
 )
@@ -200,6 +203,7 @@ def test_leader_steps_down_if_its_slow_links_prevent_a_transfer(bed: LeadershipT
 # Situations that another leader would not improve.
 
 
+@pytest.mark.soak_except("distant")
 @pytest.mark.parametrize(
     ("fault", "member", "count", "size"),
     [
@@ -249,6 +253,7 @@ def test_leader_with_stalled_disk_stays_if_election_needs_its_vote(bed: Leadersh
     assert bed.is_leader("m1")
 
 
+@pytest.mark.soak_except("m1 m2 m3-outcomes2-0.0")
 @pytest.mark.parametrize("round_trip_s", [0.0, 0.6])
 @pytest.mark.parametrize(
     ("slow", "outcomes"), [("m1", [["m2"], ["m3"]]), ("m1 m2", [[], ["m3"]]), ("m1 m2 m3", [[]])]
@@ -391,6 +396,7 @@ def test_move_leader_is_undone_only_by_priority_after_cooldown(
     assert bed.leaders == leaders
 
 
+@pytest.mark.soak_except("50-1")
 @pytest.mark.parametrize(
     ("reason", "returns"), [(TransferReason.ARCHIVE_ERRORS, 0), (TransferReason.DISK_STALL, 1)]
 )
@@ -412,6 +418,7 @@ def test_urgent_problem_of_every_leader_does_not_rotate_leadership(bed: Leadersh
     assert sorted(bed.leaders) == ["m2", "m3"]
 
 
+@pytest.mark.soak
 def test_leadership_stays_if_all_disks_are_equally_slow(bed: LeadershipTestbed) -> None:
     bed.begin()
     for member in bed.members.values():

@@ -132,6 +132,7 @@ def test_sole_member_that_has_lost_its_key_can_be_joined(bed: ScriptedTestbed) -
     bed.join("m4")
 
 
+@pytest.mark.soak_except("True")
 @pytest.mark.parametrize("has_credentials", [True, False])
 def test_member_that_has_lost_only_its_key_rejoins_with_credentials(
     bed: ScriptedTestbed, has_credentials: bool
@@ -258,6 +259,7 @@ def change_root_password(bed: ScriptedTestbed, password: str) -> None:
     bed.sleep(1)
 
 
+@pytest.mark.soak_except("True")
 @pytest.mark.parametrize("is_changed", [False, True])
 def test_restored_member_yields_to_the_quorum_with_a_password_alone(
     bed: ScriptedTestbed, is_changed: bool
@@ -387,6 +389,7 @@ def claims(bed: ScriptedTestbed, name: str) -> Iterator[pb.ProcessState]:
         yield state
 
 
+@pytest.mark.soak_except("False-2")
 @pytest.mark.parametrize("number", range(3))
 @pytest.mark.parametrize("is_protected", [True, False])
 def test_false_probe_responses_stop_a_member_only_without_auth(
@@ -423,6 +426,7 @@ def test_unverified_rival_is_reported_but_does_not_choose_the_revision(
     assert 1 << 30 < member.storage.keyspace.revision < 1 << 53
 
 
+@pytest.mark.soak_except("False")
 @pytest.mark.parametrize("is_rejection", [True, False])
 def test_impostor_neither_takes_nor_ends_a_corrupt_member(
     bed: ScriptedTestbed, is_rejection: bool

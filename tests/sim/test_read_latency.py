@@ -55,6 +55,7 @@ def running_cluster(voters: int, round_trip_s: float) -> Iterator[ReadTestbed]:
         yield testbed
 
 
+@pytest.mark.soak_except("3-0.1-round_trips1")
 @pytest.mark.parametrize(
     ("voters", "round_trip_s", "round_trips"),
     [(3, 0.03, (1, 1, 2)), (3, 0.1, (1, 1, 2)), (5, 0.03, (1, 2, 2))],

@@ -38,6 +38,13 @@ _PROTECTED_SAMPLE = (
 )
 
 
+@pytest.mark.soak_except(
+    "open-m1 restored, m2 intact, m3 intact",
+    "open-m1 corrupt, m2 old, m3 empty",
+    "open-m1 foreign, m2 foreign, m3 intact",
+    "open-grown m1 empty, m2 intact, m3 intact",
+    "open-grown m1 empty, m2 intact, m3 restored",
+)
 @pytest.mark.parametrize(
     ("security", "text"),
     [

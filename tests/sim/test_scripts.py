@@ -25,6 +25,11 @@ def test_script_reaches_its_situation_without_a_violation(scenario: str, seeds: 
         assert find_violation(SIMULATION, scenario, seed) is None
 
 
+@pytest.mark.soak_except(
+    "audit-the-wrong-revision-one seed",
+    "partitioned-read-replica-keeps-its-leader-one seed",
+    "promote-beside-another-fence-one seed",
+)
 @pytest.mark.parametrize("seeds", _SEEDS)
 @pytest.mark.parametrize("mutation", SIMULATION.mutations)
 @pytest.mark.interpreted

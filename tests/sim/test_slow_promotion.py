@@ -105,6 +105,7 @@ def test_promotion_starts_again_if_the_leader_changes_before_the_fence() -> None
     assert not run.error
 
 
+@pytest.mark.soak_except("False-/rusdstandby.Standby/Status")
 @pytest.mark.parametrize("path", [standby_methods.STATUS.path, methods.HASH_KV.path])
 @pytest.mark.parametrize("regains_quorum", [True, False])
 def test_promotion_waits_for_an_election_in_the_source(path: str, regains_quorum: bool) -> None:

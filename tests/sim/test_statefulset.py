@@ -46,6 +46,7 @@ def test_scale_down_is_refused_while_a_remaining_member_is_down(release: Statefu
     assert release.member_ids() == before
 
 
+@pytest.mark.soak
 def test_scale_down_is_refused_if_another_member_responds_for_a_remaining_one(
     release: StatefulSetRun,
 ) -> None:

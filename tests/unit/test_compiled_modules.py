@@ -100,6 +100,7 @@ def test_no_compiled_object_has_a_weak_reference() -> None:
     assert Path(inspect.getfile(IntervalSet)).name not in found
 
 
+@pytest.mark.medium
 def test_compiled_modules_have_no_lazy_generator_expression() -> None:
     modules = compiled_modules()
     assert len(modules) > 40

@@ -31,6 +31,7 @@ def venv(action: str, home: Path, code: int = 0) -> subprocess.CompletedProcess[
     return run_command(_SCRIPT, action, home / "env", code=code, env={"HOME": home, "PATH": home})
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("minor", [10, 15])
 def test_unsupported_python_creates_nothing_and_prints_the_remedy(
     minor: int, tmp_path: Path
@@ -145,6 +146,7 @@ def test_nothing_is_downloaded_if_the_user_has_chosen_a_python(tmp_path: Path) -
     assert "downloading" not in result.stdout
 
 
+@pytest.mark.medium
 def test_nothing_is_downloaded_if_a_supported_python_lacks_only_venv(tmp_path: Path) -> None:
     install_python3(tmp_path, 15)
     script = f'exec "{_PYTHON}" -c "import sys; sys.modules.update(ensurepip=None)\n$2"'

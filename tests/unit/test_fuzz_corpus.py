@@ -5,6 +5,7 @@ import pytest
 from tests.fuzz.targets import TARGETS, load_target, read_corpus
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", TARGETS)
 def test_fuzz_target_passes_on_its_corpus(name: str) -> None:
     target = load_target(name)

@@ -15,6 +15,8 @@ import pytest
 
 import rusd
 
+pytestmark = pytest.mark.medium
+
 LAYERS: Final = """
     cli __main__
     testing

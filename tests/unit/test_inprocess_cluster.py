@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+
 from rusd.pb.rpc_pb2 import PutRequest
 from rusd.raft.message import MessageKind
 from rusd.statemachine.entry import RequestKind
@@ -9,6 +11,7 @@ from tests.support.inprocess_cluster import inprocess_cluster
 from tests.support.inprocess_member import until
 
 
+@pytest.mark.medium
 async def test_reset_elects_member_1_although_it_lacks_an_uncommitted_entry(tmp_path: Path) -> None:
     async with inprocess_cluster(tmp_path) as cluster:
         await cluster.reset()

@@ -23,6 +23,7 @@ def _removals() -> dict[str, Mutant]:
     return {each.change: each for each in mutants if each.kind is Kind.REMOVAL}
 
 
+@pytest.mark.medium
 @pytest.mark.extensions
 def test_every_guard_has_a_mutant_and_only_reviewed_ones_may_survive() -> None:
     files = (file.relative_to(ROOT) for file in ROOT.glob("rusd/**/*.py"))
@@ -47,7 +48,7 @@ def test_mutants_remove_each_clause_and_leave_log_calls() -> None:
     }
 
 
-@pytest.mark.medium
+@pytest.mark.soak
 def test_runner_reports_survivors_and_rejects_a_test_that_always_fails(tmp_path: Path) -> None:
     (tmp_path / "tests").mkdir()
     (tmp_path / "subject.py").write_text(_SOURCE.replace("log.warning", "str"))

@@ -28,7 +28,7 @@ def test_deadlocks_in_native_code():
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc and Linux's mutexes")
 
 
-@pytest.mark.medium
+@pytest.mark.soak
 def test_run_ends_with_the_name_and_stack_of_a_test_that_deadlocks(tmp_path: Path) -> None:
     (path := tmp_path / "test_hanging.py").write_text(_HANGING_TESTS)
     options = ("-c", "pyproject.toml", "-p", "tests.conftest", "-n1")

@@ -10,6 +10,8 @@ import pytest
 from rusd.config.flags import FLAGS
 from tests.support.declared_rpcs import ROUTES
 
+pytestmark = pytest.mark.medium
+
 _ROOT = Path(__file__).parents[2]
 
 

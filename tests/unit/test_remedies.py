@@ -25,6 +25,7 @@ def messages() -> Iterator[tuple[str, str]]:
                 yield name, str(node.value)
 
 
+@pytest.mark.medium
 def test_findings_come_only_from_the_table_of_problems() -> None:
     for name, tree in modules().items():
         calls = (each.func for each in ast.walk(tree) if isinstance(each, ast.Call))

@@ -57,6 +57,7 @@ def test_trace_is_rejected_if_tlc_reports_no_step(
     assert rejection.startswith("seed 7, step 1: Apply of member 1")
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("check", "tlc_output", "error"),
     [
@@ -66,7 +67,6 @@ def test_trace_is_rejected_if_tlc_reports_no_step(
     ],
 )
 @pytest.mark.extensions  # the simulator imports them
-@pytest.mark.medium
 def test_check_fails_without_java_or_the_expected_result(
     tmp_path: Path, check: str, tlc_output: str | None, error: str
 ) -> None:

@@ -25,6 +25,7 @@ def is_packed_assignment(node: ast.AST) -> bool:
     return False
 
 
+@pytest.mark.medium
 def test_rusd_has_one_assignment_per_line() -> None:
     found = [
         f"{file}:{node.lineno}"

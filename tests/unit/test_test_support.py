@@ -166,6 +166,7 @@ def test_name_of_a_part_selects_its_own_parts() -> None:
     assert list(select_jobs(jobs, ["a/b/1"])) == ["a/b/1"]
 
 
+@pytest.mark.medium
 def test_concurrent_job_runners_lose_no_result(tmp_path: Path) -> None:
     page = _new_page(tmp_path, {str(number): "" for number in range(40)})
 

@@ -165,6 +165,7 @@ def test_certificate_of_a_lost_user_does_not_return_with_the_name():
     play(script, 1)
 
 
+@pytest.mark.soak
 def test_recovery_is_repeated_after_a_crash_at_each_step():
     def script(year, m1):
         save_snapshot(year, m1)
@@ -180,6 +181,7 @@ def test_recovery_is_repeated_after_a_crash_at_each_step():
     play(script, 1)
 
 
+@pytest.mark.soak
 def test_new_machines_join_at_the_addresses_of_the_lost_ones():
     def script(year, m1, *lost):
         recover_without(year, m1, *lost)
@@ -203,6 +205,7 @@ def test_lost_machines_retire_when_they_return():
     play(script)
 
 
+@pytest.mark.soak
 def test_restore_changes_nothing_on_bad_input_and_is_repeated_after_a_crash(tmp_path):
     def script(year, m1):
         new = year.sites[1]
@@ -298,6 +301,7 @@ def test_stray_restore_does_not_retire_a_cluster_that(reason):
         play(script, 1)
 
 
+@pytest.mark.soak_except("True")
 @pytest.mark.parametrize("is_moved", [False, True])
 def test_recovery_key_that_leaves_with_its_machine_retires_no_member(is_moved):
     def script(year, m1, m2, m3):
@@ -546,6 +550,7 @@ def test_reset_is_repeated_after_a_crash_at_each_step():
     play(script, 2)
 
 
+@pytest.mark.soak_except("True")
 @pytest.mark.interpreted
 @pytest.mark.parametrize("serves_on", [False, True])
 def test_stray_recovery_replaces_a_quorum_only_if_that_has_not_served_on(serves_on):

@@ -162,6 +162,7 @@ SINGLE_MACHINE_ROWS = [
 # fmt: on
 
 
+@pytest.mark.soak_except("disk-misplaced: move", "issued-certificate-expires: cert console")
 @pytest.mark.parametrize(
     "row", ROWS + SINGLE_MACHINE_ROWS, ids=lambda row: f"{row.problem.id}: {row.commands}"
 )

@@ -12,21 +12,23 @@ from tests.year.simulated import SimulatedYear
 _MAX_SEEDS = 30
 
 
+@pytest.mark.medium
+@pytest.mark.soak_except("1", "2")
 @pytest.mark.quick
 @pytest.mark.parametrize("seed", range(3))
 def test_simulated_year_matches_the_model(seed):
     assert find_violation(SIMULATION, None, seed) is None
 
 
+@pytest.mark.soak
 @pytest.mark.quick
-@pytest.mark.medium
 def test_simulated_year_replays_from_its_seed():
     with ignore_killed_coroutines():
         assert SimulatedYear(3).run().digest == SimulatedYear(3).run().digest
 
 
+@pytest.mark.soak
 @pytest.mark.quick
-@pytest.mark.medium
 @pytest.mark.interpreted
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("mutation", MUTATIONS)

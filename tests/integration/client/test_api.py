@@ -132,6 +132,7 @@ def test_cancelled_task_leaves_the_queue_and_no_task_outlives_the_client(
     loop.call(main)
 
 
+@pytest.mark.medium
 def test_server_and_health_check_do_not_load_grpcio() -> None:
     program = "import sys, rusd.server.run, rusd.cli.ctl.healthcheck; print(*sys.modules)"
     assert "grpc" not in subprocess.check_output([sys.executable, "-c", program], text=True).split()

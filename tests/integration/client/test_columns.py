@@ -14,6 +14,7 @@ from rusd.pb import rpc_pb2 as rpc
 pytestmark = pytest.mark.quick
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("namespace", [b"", b"ns/"])
 def test_random_responses_are_converted_alike(namespace: bytes) -> None:
     seed = Random().randrange(1 << 32)

@@ -42,6 +42,7 @@ def test_ttl_puts_of_concurrent_clients_leave_one_lease(
     assert used == {_put(db, LONG_TTL)} == set(db.leases()) - before
 
 
+@pytest.mark.medium
 def test_varying_ttls_share_leases_that_are_never_too_short(db: Client) -> None:
     leases = set()
     for ttl in (*range(86_010, 87_001, 90), *range(86_999, 86_000, -90), 3001, 86_500, 3000):

@@ -207,6 +207,7 @@ def test_each_setup_and_postcondition_belongs_to_a_procedure() -> None:
     assert {*_SETUP, *_POSTCONDITIONS} <= _PROCEDURES.keys()
 
 
+@pytest.mark.medium
 @pytest.mark.quick
 def test_readme_pytest_example_passes_with_the_checkouts_settings(tmp_path: Path) -> None:
     pattern = r"save this as `(\S+)` and run `.venv/bin/pytest (.+)`:\s+```python\n([^`]+)"

@@ -59,6 +59,7 @@ def test_regression_seed_violates_no_invariant(seed: int) -> None:
     CoreCluster(seed).run()
 
 
+@pytest.mark.soak_except("5")
 @pytest.mark.parametrize("seed", [1, 2, 3, 5])
 def test_seed_is_deterministic(seed: int) -> None:
     here = CoreCluster(seed).run()

@@ -185,6 +185,7 @@ async def test_failed_logins_return_etcd_errors_and_are_logged(tmp_path: Path) -
     )
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("signs", [False, True])
 async def test_login_fails_if_user_is_deleted_during_password_check(
     signs: bool, tmp_path: Path
@@ -201,6 +202,7 @@ async def test_login_fails_if_user_is_deleted_during_password_check(
         assert await login == errors.AUTH_FAILED
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("signs", [False, True])
 @pytest.mark.parametrize(
     "changes",
@@ -451,6 +453,7 @@ async def test_logins_of_unknown_users_share_one_queue_per_address(
         assert sources == [("10.0.0.1", "root"), ("10.0.0.1", "")]
 
 
+@pytest.mark.medium
 async def test_administrators_jwt_ends_with_a_change_of_its_password(tmp_path: Path) -> None:
     (tmp_path / "key").write_text("k" * 64)
     tokens = JwtTokens({"sign-method": "HS256", "priv-key": str(tmp_path / "key")})

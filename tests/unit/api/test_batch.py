@@ -62,6 +62,7 @@ async def check_batch(member: RunningMember, request: Any, broken_request: Any) 
     assert (member.keyspace.revision, len(bugs)) == (1 + 2 * is_write, 1)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("request_", "broken_request"),
     [

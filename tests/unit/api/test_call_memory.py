@@ -292,6 +292,7 @@ def protocol(request: pytest.FixtureRequest) -> Any:
     return request.param
 
 
+@pytest.mark.soak_except("GrpcCall-invalid")
 @pytest.mark.parametrize(
     ("users", "is_malformed"),
     [("root", False), ("root", True), ("nobody", False), ("anonymous invalid future", False)],
@@ -309,6 +310,7 @@ async def test_call_is_freed_after_its_response(
                 call.cancel()
 
 
+@pytest.mark.soak_except("GrpcCall")
 async def test_call_is_freed_if_cancelled_before_it_starts(
     tmp_path: Path, protocol: type[JsonCall]
 ) -> None:
@@ -317,6 +319,7 @@ async def test_call_is_freed_if_cancelled_before_it_starts(
             (await caller.send(request)).cancel()
 
 
+@pytest.mark.soak_except("JsonCall-False")
 @pytest.mark.parametrize("disconnects", [False, True])
 async def test_call_is_freed_if_abandoned_while_it_waits_for_the_log(
     tmp_path: Path, protocol: type[JsonCall], disconnects: bool
@@ -336,6 +339,7 @@ async def test_call_is_freed_if_abandoned_while_it_waits_for_the_log(
         caller.member.resume_apply()
 
 
+@pytest.mark.soak_except("JsonCall-False")
 @pytest.mark.parametrize("disconnects", [False, True])
 async def test_abandoned_call_is_freed_without_a_quorum(
     tmp_path: Path, protocol: type[JsonCall], disconnects: bool

@@ -117,6 +117,7 @@ async def test_cancelled_call_does_not_delete_the_key_that_its_retry_holds(
         assert b"l/5" in harness.keys
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("retry", ["none", "holds", "waits again"])
 async def test_late_cleanup_deletes_no_key_that_a_retry_relies_on(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, retry: str
@@ -146,6 +147,7 @@ async def test_late_cleanup_deletes_no_key_that_a_retry_relies_on(
         assert (b"l/5" in harness.keys) == (retry != "none")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("credentials", ["token", "authorization", "certificate"])
 async def test_cancelled_waiter_deletes_its_key_as_its_user(
     tmp_path: Path, credentials: str
@@ -215,6 +217,7 @@ async def test_internal_error_fails_only_its_lock_call(
         await harness.start_waiter()
 
 
+@pytest.mark.medium
 async def test_election_observer_misses_no_proclamation(tmp_path: Path) -> None:
     """That includes one in the same entry as the first, and many that queue while it is
     congested.

@@ -111,6 +111,7 @@ async def test_renewals_of_checkpointed_leases_share_one_request(tmp_path: Path)
         assert (stream.final_statuses, member.services.lease.streams) == ([None], set())
 
 
+@pytest.mark.medium
 async def test_congested_keep_alive_stream_responds_to_every_renewal(tmp_path: Path) -> None:
     """It is the transport that stops delivering requests to a client that does not read."""
     async with running(tmp_path) as member:
@@ -180,6 +181,7 @@ async def test_pending_renewals_are_bounded_by_the_memory(cluster: InProcessClus
     await until(lambda: not memory.reserved_bytes, "the memory is released")
 
 
+@pytest.mark.medium
 async def test_renewals_are_served_while_other_clients_fill_the_budget(tmp_path: Path) -> None:
     async with inprocess_cluster(tmp_path) as cluster:
         memory = cluster[2].services.pipeline.memory

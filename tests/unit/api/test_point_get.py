@@ -47,6 +47,7 @@ def test_large_get_takes_the_path_that_counts_its_memory() -> None:
     assert classify_range(RangeRequest(key=b"k" * 1022).SerializeToString()) == OTHER_RANGE
 
 
+@pytest.mark.medium
 @settings(max_examples=500)
 @given(st.sampled_from([b"", b"\x0a\x01k"]), st.lists(_FRAGMENTS, max_size=4))
 def test_shortcut_takes_only_what_protobuf_reads_as_a_point_get(

@@ -49,6 +49,7 @@ async def read_after_stall(
     await until(lambda: len(stream.sent) > count or stream.final_statuses, "it continues")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("limit", [0, 10])
 async def test_stalled_range_stream_resumes_at_its_revision(tmp_path: Path, limit: int) -> None:
     async with running(tmp_path) as member:

@@ -69,6 +69,7 @@ async def _prepare(member: RunningMember, shape: RecordedShape) -> Any:
     return request
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", _FREQUENT_SHAPES)
 def test_frequent_shape_takes_its_intended_path(name: str, tmp_path: Path) -> None:
     async def scenario() -> RequestPath:

@@ -43,6 +43,7 @@ WRITES: list[tuple[bytes, Message]] = [
 ]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("outcome", ["served", "cancelled", "denied"])
 async def test_large_responses_wait_for_memory(tmp_path: Path, outcome: str) -> None:
     async with running(tmp_path) as member:
@@ -77,6 +78,7 @@ async def test_large_responses_wait_for_memory(tmp_path: Path, outcome: str) -> 
                 await users.disable()
 
 
+@pytest.mark.medium
 async def test_lists_that_fit_only_one_at_a_time_are_all_served(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         memory = member.services.local_channel.dispatcher.memory
@@ -113,6 +115,7 @@ async def test_keys_of_a_lease_wait_for_memory(tmp_path: Path) -> None:
         assert (await member.request(rpc.LeaseTimeToLiveRequest(ID=1))).grantedTTL == 1000
 
 
+@pytest.mark.medium
 async def test_list_of_leases_waits_for_memory(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         memory = member.services.local_channel.dispatcher.memory

@@ -99,6 +99,7 @@ async def test_snapshot_respects_backpressure(tmp_path: Path) -> None:
         assert stream.final_statuses == [None]
 
 
+@pytest.mark.medium
 async def test_idle_clients_do_not_block_other_snapshots(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -123,6 +124,7 @@ async def test_idle_clients_do_not_block_other_snapshots(
         assert {status and status.limit for status in idle[0].final_statuses} == {Limit.SLOW_CLIENT}
 
 
+@pytest.mark.medium
 async def test_snapshot_for_slow_client_continues_while_it_reads(tmp_path: Path) -> None:
     async with snapshot_service(tmp_path) as backup:
         slow = RecordedStream()
@@ -136,6 +138,7 @@ async def test_snapshot_for_slow_client_continues_while_it_reads(tmp_path: Path)
         await until(lambda: not backup.streams, "the end of its work")
 
 
+@pytest.mark.medium
 async def test_snapshot_stops_when_client_disconnects(tmp_path: Path) -> None:
     """The client disconnects before the first message, and between two messages."""
     async with snapshot_service(tmp_path) as backup:

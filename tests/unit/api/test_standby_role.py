@@ -106,6 +106,7 @@ async def test_login_of_an_unknown_user_also_waits_for_the_primary(tmp_path: Pat
         assert standby.are_passwords_outdated, "the login has polled the primary"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("user", "change"),
     [

@@ -114,6 +114,7 @@ async def test_stream_waits_until_its_token_is_applied(
         assert (watch.final_statuses, snapshot.final_statuses) == ([], [])
 
 
+@pytest.mark.medium
 async def test_any_number_of_streams_wait_with_bounded_messages(tmp_path: Path) -> None:
     retry = [errors.TIMEOUT_WAIT_APPLIED_INDEX]
     async with _cluster_with_lagging_member(tmp_path) as (cluster, token):

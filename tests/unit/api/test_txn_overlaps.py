@@ -58,6 +58,7 @@ def random_txn(random: Random, depth: int) -> TxnRequest:
     return TxnRequest(success=success, failure=failure)
 
 
+@pytest.mark.medium
 def test_overlaps_are_those_of_a_comparison_of_all_pairs() -> None:
     random = Random(1)
     results = []

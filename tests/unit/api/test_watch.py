@@ -359,6 +359,7 @@ async def test_event_waits_for_the_memory_of_its_encoding(tmp_path: Path, is_jso
         assert summarize(await harness.response()) == (0, [(Event.PUT, b"k", 2)])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("is_granted", [False, True])
 @pytest.mark.parametrize("change", ["cancel", "close", "congest"])
 async def test_event_that_is_no_longer_due_keeps_no_memory(

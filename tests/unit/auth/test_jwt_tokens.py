@@ -128,6 +128,7 @@ def test_cached_jwt_expires_at_a_whole_second_as_in_pyjwt(tmp_path: Path) -> Non
     assert not accepts_token(tokens, token)
 
 
+@pytest.mark.medium
 def test_jwt_cache_is_bounded_in_bytes(tmp_path: Path) -> None:
     tokens = hs256(tmp_path)
     tracemalloc.start()
@@ -141,6 +142,7 @@ def test_jwt_cache_is_bounded_in_bytes(tmp_path: Path) -> None:
     assert peak_bytes < 10 << 20
 
 
+@pytest.mark.medium
 @given(st.lists(st.tuples(st.integers(0, 3), st.sampled_from([0, 0, 0, 50, 150])), max_size=20))
 def test_cached_jwt_agrees_with_a_new_provider(
     tmp_path_factory: pytest.TempPathFactory, steps: list[tuple[int, int]]

@@ -43,6 +43,7 @@ async def started_hasher(cost: int = CHEAP_COST) -> AsyncIterator[PasswordHasher
         hasher.stop()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("password", ["", "x", "a\0b", "p" * 72, "\u20ac" * 24])
 async def test_password_matches_its_own_hash(password: str) -> None:
     async with started_hasher() as hasher:
@@ -202,6 +203,7 @@ async def test_abandoned_guesses_are_tested_no_faster_than_bcrypt_runs() -> None
         assert confirmed == ["x"] * (THREAD_COUNT - 1)
 
 
+@pytest.mark.medium
 async def test_cache_agrees_with_bcrypt() -> None:
     random = Random(0)
     passwords = ["", "\0", "x", "x\0x", "xx", "p" * 71, "p" * 72, "p" * 73]
@@ -231,6 +233,7 @@ async def test_password_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> Non
             assert 1 <= len(hasher._matches.entries) <= 2
 
 
+@pytest.mark.medium
 async def test_flood_of_remembered_logins_is_spread_over_iterations_in_fair_order() -> None:
     async with started_hasher() as hasher:
         hashed = await hasher.hash("x")
@@ -272,6 +275,7 @@ async def test_cancelled_logins_leave_the_queue() -> None:
         assert not await kept
 
 
+@pytest.mark.medium
 async def test_password_guessing_does_not_block_other_clients() -> None:
     async with started_hasher(cost=7) as hasher:
         hashed = await hasher.hash("x")
@@ -300,6 +304,7 @@ async def test_cancelled_logins_are_not_hashed() -> None:
         )  # the last is queued behind the cancelled jobs
 
 
+@pytest.mark.medium
 async def test_setting_a_password_has_priority_over_logins() -> None:
     async with started_hasher(cost=7) as hasher:
         await run_one_job_at_a_time(hasher)
@@ -313,6 +318,7 @@ async def test_setting_a_password_has_priority_over_logins() -> None:
         await asyncio.gather(*waiting)
 
 
+@pytest.mark.medium
 async def test_hashing_does_not_block_event_loop() -> None:
     async with started_hasher(cost=10) as hasher:
         hashing = [ensure_future(hasher.hash("x")) for _ in range(4)]

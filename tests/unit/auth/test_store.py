@@ -279,6 +279,7 @@ def engine() -> Iterator[Engine]:
         yield opened
 
 
+@pytest.mark.medium
 @given(changes=st.lists(_CHANGES, min_size=10, max_size=30), is_set_up=st.integers(0, 4).map(bool))
 def test_auth_store_round_trips_through_backend_and_checks_like_a_model(
     engine: Engine, changes: list[tuple[Any, ...]], is_set_up: bool

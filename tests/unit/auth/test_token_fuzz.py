@@ -99,6 +99,7 @@ def test_forged_jwt_is_rejected(name: str, tokens: JwtTokens) -> None:
     assert is_rejected(tokens, _forged_tokens()[name])
 
 
+@pytest.mark.medium
 @given(st.data())
 def test_tampered_jwt_is_rejected(tokens: JwtTokens, data: st.DataObject) -> None:
     token = tokens.sign(ROOT)
@@ -117,6 +118,7 @@ json_values: st.SearchStrategy[Any] = st.recursive(
 )
 
 
+@pytest.mark.medium
 @given(st.dictionaries(st.sampled_from((*CLAIMS, "nbf", "iat", "aud", "iss")), json_values))
 @example({**CLAIMS, "revision": True})
 @example({**CLAIMS, "username": "x" * 100_000})

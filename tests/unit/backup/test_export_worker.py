@@ -79,6 +79,7 @@ async def test_export_fails_while_a_row_that_decides_a_key_or_lease_is_lost(tmp_
         export_snapshot(member, tmp_path / "backup")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", range(3))
 async def test_events_are_linked_at_each_step_of_a_compaction(tmp_path: Path, seed: int) -> None:
     """Otherwise a backup would need memory for all keys, and a salvage would drop the history."""

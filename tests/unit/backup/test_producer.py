@@ -30,6 +30,7 @@ async def member_with_producer(
         assert member.directory_names() == kept
 
 
+@pytest.mark.medium
 async def test_only_large_backup_starts_worker_process(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -46,6 +47,7 @@ async def test_only_large_backup_starts_worker_process(
         assert await content() == made_elsewhere
 
 
+@pytest.mark.medium
 async def test_cancelled_backup_kills_worker_and_cleans_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -74,6 +74,7 @@ def stored_rows(applier: Applier) -> list[list[tuple[bytes, bytes]]]:
     return [list(scan(table, b"", None)) for table in tables]
 
 
+@pytest.mark.soak_except("0-1000")
 @pytest.mark.parametrize("revisions", [0, 1000])
 @pytest.mark.parametrize("round_", [0, pytest.param(1, marks=pytest.mark.interpreted)])
 @pytest.mark.medium
@@ -158,6 +159,7 @@ def test_restore_accepts_unusual_record_encodings(tmp_path: Path) -> None:
         after.keyspace.end_txn()
 
 
+@pytest.mark.medium
 def test_restore_keeps_auth_state_and_auth_revision(tmp_path: Path) -> None:
     user = User(name=b"ann", password=b"hash", roles=["r"]).SerializeToString()
     role = Role(name=b"r").SerializeToString()

@@ -32,6 +32,7 @@ def start_server() -> Iterator[StartServer]:
         yield lambda *given: servers.enter_context(snapshot_server(lambda _: iter(()), *given))
 
 
+@pytest.mark.medium
 def test_probe_diagnoses_plaintext_endpoints(start_server: StartServer) -> None:
     settings = LONG_TIMEOUT_FLAGS
     plain = start_server()
@@ -51,6 +52,7 @@ def test_probe_diagnoses_plaintext_endpoints(start_server: StartServer) -> None:
         assert probe_endpoint(address, True, settings) == "no response to the TLS handshake"
 
 
+@pytest.mark.medium
 def test_probe_diagnoses_tls_endpoints(start_server: StartServer, tmp_path: Path) -> None:
     certificates = Certificates.generate(tmp_path)
     pair = (

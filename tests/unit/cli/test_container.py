@@ -397,6 +397,7 @@ def test_only_commands_that_change_existing_data_switch_users(command: str, swit
     assert (container._data_dir_option(command.split()) is not None) == switches
 
 
+@pytest.mark.soak_except("--data-dir .")
 @pytest.mark.skipif(os.getuid() != 0, reason="only root can change a file's owner")
 @pytest.mark.parametrize("flags", ["", "--data-dir .", "--data-dir a/data --wal-dir b/wal"])
 @pytest.mark.medium
@@ -410,6 +411,7 @@ def test_root_restores_a_private_snapshot_for_the_owner_of_the_volume(
     assert {(each.stat().st_uid, each.stat().st_gid) for each in volume.rglob("*")} == {(900, 901)}
 
 
+@pytest.mark.soak_except("d--environ3-d")
 @pytest.mark.parametrize(
     ("mounted", "flags", "environ", "expected"),
     [

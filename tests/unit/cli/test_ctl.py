@@ -161,6 +161,7 @@ def untrusted_credentials(name: str) -> grpc.ServerCredentials:
     return grpc.ssl_server_credentials([(credential.key_pem, credential.certificate_pem)])
 
 
+@pytest.mark.medium
 def test_snapshot_save_can_skip_tls_verification(tmp_path: Path) -> None:
     """The server's certificate is untrusted, and issued for another host name."""
     file = tmp_path / "backup.db"

@@ -13,6 +13,7 @@ from tests.conftest import StartMember
 from tests.support.members import rusd_command
 
 
+@pytest.mark.medium
 def test_log_and_doctor_report_an_interpreted_member(start_member: StartMember) -> None:
     member = start_member(rusd_command())
     doctor = (*rusd_command(), "doctor", "--endpoints", member.endpoint)
@@ -23,6 +24,7 @@ def test_log_and_doctor_report_an_interpreted_member(start_member: StartMember) 
         assert all("apt install gcc python3-dev" in line for line in lines)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("command", ["status", "doctor"])
 def test_command_imports_none_of_the_server(start_member: StartMember, command: str) -> None:
     endpoint = start_member(rusd_command()).endpoint

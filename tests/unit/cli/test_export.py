@@ -66,6 +66,7 @@ def document(prefix, *lines):
     return f"prefix: {prefix}\nkeys:\n" + "".join(f"  {each}\n" for each in lines) + "end: true\n"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", range(3))
 def test_export_file_round_trips_every_byte(seed):
     values = arbitrary_values(seed, b"", 1500)
@@ -110,6 +111,7 @@ def test_export_survives_a_rewrite(dump):
     assert parse(dump(tree).encode()) == (b"/", values)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("dump", REWRITERS.values(), ids=REWRITERS)
 @pytest.mark.parametrize("prefix", [b"/shop/", b"/\xff/abc", b"/my shop" * 14], ids=repr)
 def test_rewritten_export_is_never_taken_for_whole_when_it_is_cut(dump, prefix):
@@ -165,6 +167,7 @@ def test_export_applies_to_a_new_cluster_that_has_the_same_id(keys):
     assert keys.values(b"/n/") == {b"/n/a": b"1"}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("change", ["put /o/open yes", "del /o/open", "put /o/new 1"])
 def test_apply_undoes_a_change_since_the_export_only_on_request(keys, tmp_path, change):
     keys.ctl("del", "--prefix", "/o/")
@@ -185,6 +188,7 @@ def test_apply_undoes_a_change_since_the_export_only_on_request(keys, tmp_path, 
     assert keys.ctl("apply", file, "--yes").stdout.endswith("wrote 1 key\n")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", range(2))
 def test_export_and_apply_round_trip_arbitrary_keys(keys, seed):
     prefix = b"\xff%d" % seed
@@ -261,6 +265,7 @@ def test_rejected_apply_gives_an_exact_count_and_does_not_advise_a_mere_repetiti
     assert re.search("too large\nwrote 1 of 2 keys .*; remove the cause, and repeat", shown)
 
 
+@pytest.mark.medium
 def test_apply_rejects_a_file_that_is_cut_anywhere(keys):
     keys.put({b"/cut/a": b"1\nend: true\n", b"/cut/b": b"\xff", b"/cut/c": b"text"})
     whole = keys.ctl("export", "/cut/").stdout_bytes
@@ -340,6 +345,7 @@ def test_apply_reports_the_progress_of_long_work(keys, monkeypatch):
     assert "writing: 128 of 1,100 keys\n" in shown
 
 
+@pytest.mark.soak_except("2")
 @pytest.mark.medium
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_interrupted_apply_says_what_it_wrote_and_a_second_run_finishes(keys, tmp_path, number):

@@ -66,6 +66,7 @@ def test_healthcheck_succeeds_for_a_healthy_member() -> None:
             assert run_healthcheck("--endpoint", endpoint) == (0, f"{endpoint} is healthy\n")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("status", "body"),
     [

@@ -84,6 +84,7 @@ NOT_LOADED_AT_STARTUP = {
 }
 
 
+@pytest.mark.medium
 def test_default_startup_skips_optional_modules_and_keeps_data_private(tmp_path: Path) -> None:
     """Imports dominate the startup time. Only the log may be readable by other users."""
     member = Member(rusd_command(), tmp_path, environment={"PYTHONPROFILEIMPORTTIME": "1"})
@@ -133,6 +134,7 @@ def test_flags_that_etcd_rejects_fail_with_one_line(
     assert list(empty.iterdir()) == []
 
 
+@pytest.mark.medium
 def test_unwritable_log_output_fails_with_one_line(tmp_path: Path) -> None:
     result = run(rusd_command(), ["--log-outputs=/does/not/exist/log"], tmp_path)
     line = "rusd: --log-outputs: open /does/not/exist/log: No such file or directory\n"

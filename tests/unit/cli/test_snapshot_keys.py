@@ -65,6 +65,7 @@ def test_snapshot_gives_the_same_results_as_its_member(keys, file):
         assert message in offline("get", "a", f"--snapshot={file}", f"--at={point}").stderr
 
 
+@pytest.mark.medium
 def test_restore_brings_a_prefix_back_from_a_snapshot(keys, file):
     lease = keys.grant()
     keys.put({b"/r/ended": b"1"}, lease)

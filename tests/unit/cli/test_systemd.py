@@ -124,6 +124,7 @@ def host(monkeypatch: pytest.MonkeyPatch) -> Iterator[Host]:
             os.umask(umask)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("name", "value", "reason"),
     [
@@ -156,6 +157,7 @@ def test_unusable_path_is_refused_before_anything_changes(
     assert (host.files(), host.starts) == (before, 0)
 
 
+@pytest.mark.medium
 def test_unit_can_use_the_paths_of_the_settings(host: Host) -> None:
     key = host.create("keys/archive.key", 0o600)
     os.umask(0o077)
@@ -179,6 +181,7 @@ def test_unit_can_use_the_paths_of_the_settings(host: Host) -> None:
     assert (key.stat().st_uid, stat.S_IMODE(key.stat().st_mode)) == (0, 0o640)
 
 
+@pytest.mark.medium
 def test_shared_directories_keep_their_owner(host: Host) -> None:
     for name in ("logs", "archive"):
         host.create(f"{name}/other", 0o600).parent.chmod(0o1777)
@@ -189,6 +192,7 @@ def test_shared_directories_keep_their_owner(host: Host) -> None:
     assert host.files().items() >= before.items()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("has_joined", [False, True])
 def test_missing_archive_of_an_existing_cluster_is_not_created(
     host: Host, capsys: pytest.CaptureFixture[str], has_joined: bool
@@ -202,6 +206,7 @@ def test_missing_archive_of_an_existing_cluster_is_not_created(
     assert "Mount its volume" in capsys.readouterr().out
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("state", ["activating", "active"])
 def test_repeated_run_rewrites_the_drop_in_and_restarts_only_a_waiting_member(
     host: Host, capsys: pytest.CaptureFixture[str], state: str
@@ -323,6 +328,7 @@ class CrashError(Exception):
     pass
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("is_from_0_4", [False, True])
 def test_uninstall_can_be_repeated_after_a_crash_at_any_step(
     host: Host, monkeypatch: pytest.MonkeyPatch, is_from_0_4: bool

@@ -40,6 +40,7 @@ def test_flags_have_go_syntax(args: str) -> None:
     assert (loaded.heartbeat_interval, loaded.pre_vote) == (0.15, False)
 
 
+@pytest.mark.medium
 @given(st.lists(st.text(max_size=8) | st.sampled_from(["--", "-", "--name", "--pre-vote=t"])))
 def test_arbitrary_arguments_raise_only_config_errors(args: list[str]) -> None:
     try:

@@ -20,6 +20,7 @@ _PADDING = b"\xf8\x07\x00" * MAX_ANONYMOUS_REQUEST_BYTES
 """Unknown fields, which make any request large."""
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("method", ["KV/Put", "KV/Range"])
 async def test_large_request_is_sampled_and_audited_only_with_a_user(
     tmp_path: Path, method: str
@@ -57,6 +58,7 @@ async def test_request_that_the_audit_log_cannot_see_takes_no_effect(tmp_path: P
         assert isinstance(await audited.call(None, "KV/Put", _PADDING, key=b"k"), bytes)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("deleted_user", ["searcher", "nobody"])
 async def test_search_is_authorized_again_before_it_responds(
     tmp_path: Path, deleted_user: str

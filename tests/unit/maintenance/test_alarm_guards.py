@@ -47,6 +47,7 @@ async def activate_alarm(member: RunningMember, member_id: int, alarm: int) -> N
     await member.request(request)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("member_id", [MEMBER_ID, 0, 7])
 async def test_alarms_raised_by_an_operator_are_not_cleared(tmp_path: Path, member_id: int) -> None:
     async with running(tmp_path) as member:
@@ -55,6 +56,7 @@ async def test_alarms_raised_by_an_operator_are_not_cleared(tmp_path: Path, memb
         assert await alarms_after_polls(member) == {(member_id, NOSPACE), (member_id, CORRUPT)}
 
 
+@pytest.mark.medium
 async def test_operators_alarm_stays_after_an_automatic_one_and_a_restart(tmp_path):
     async with running(tmp_path) as member:
         member.proposer.raise_alarm(NOSPACE, MEMBER_ID)
@@ -65,6 +67,7 @@ async def test_operators_alarm_stays_after_an_automatic_one_and_a_restart(tmp_pa
         assert await alarms_after_polls(member) == {(MEMBER_ID, NOSPACE)}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("is_operator_first", [True, False])
 async def test_alarm_that_both_have_raised_is_the_operators(tmp_path, is_operator_first):
     async with running(tmp_path, "--reclaim-space=false") as member:
@@ -76,6 +79,7 @@ async def test_alarm_that_both_have_raised_is_the_operators(tmp_path, is_operato
         assert member.alarms.active() == [(MEMBER_ID, NOSPACE)]
 
 
+@pytest.mark.medium
 async def test_alarm_is_raised_before_the_upgrade_is_finalized(tmp_path):
     previous = replace(REAL_ENVIRONMENT, max_feature_level=1)
     async with running(tmp_path, QUOTA_FLAG, environment=previous) as member:
@@ -102,6 +106,7 @@ async def test_exceeded_space_quota_keeps_its_alarm_and_the_retained_history(
         assert isinstance(await member.request(RangeRequest(key=b"a", revision=1)), RangeResponse)
 
 
+@pytest.mark.medium
 async def test_exceeded_space_quota_compacts_no_further_than_the_retention(tmp_path: Path) -> None:
     rule = "--auto-compaction-mode=revision", "--auto-compaction-retention=1000"
     async with running(tmp_path, QUOTA_FLAG, *rule) as member:
@@ -110,6 +115,7 @@ async def test_exceeded_space_quota_compacts_no_further_than_the_retention(tmp_p
         assert isinstance(await member.request(RangeRequest(key=b"a", revision=1)), RangeResponse)
 
 
+@pytest.mark.medium
 async def test_alarm_is_not_cleared_with_reclaim_space_disabled(tmp_path: Path) -> None:
     async with running(tmp_path, QUOTA_FLAG, "--reclaim-space=false") as member:
         assert await overwrite_key(member, 100) == NO_SPACE
@@ -118,6 +124,7 @@ async def test_alarm_is_not_cleared_with_reclaim_space_disabled(tmp_path: Path) 
         assert await alarms_after_polls(member) == {(MEMBER_ID, NOSPACE)}
 
 
+@pytest.mark.medium
 @pytest.mark.interpreted
 async def test_alarm_of_another_member_is_cleared_only_by_the_leader_after_a_long_absence(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

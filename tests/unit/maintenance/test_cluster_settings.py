@@ -231,6 +231,7 @@ def test_archive_without_any_flag_is_turned_on_and_off(bed: SettingsTestbed) -> 
     assert not archive_of(bed).url
 
 
+@pytest.mark.soak_except("True-new")
 @pytest.mark.parametrize(
     ("flag", "expected"),
     [(ARCHIVE_URL, OTHER_URL), ("file:///copy", "file:///copy"), ("none", "")],

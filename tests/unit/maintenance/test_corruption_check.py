@@ -90,6 +90,7 @@ async def test_corruption_check_names_the_differing_member_even_if_it_is_the_lea
         await checks[spoiled - 1].compare_with_peers()  # passes, because no peer is reachable
 
 
+@pytest.mark.medium
 async def test_corruption_check_names_no_member_without_a_quorum_of_equal_hashes(
     tmp_path: Path,
 ) -> None:
@@ -108,6 +109,7 @@ async def test_corruption_check_names_no_member_without_a_quorum_of_equal_hashes
         assert corrupt_alarms(cluster[1]) == [(UNKNOWN_MEMBER_ID, CORRUPT)]
 
 
+@pytest.mark.medium
 async def test_corruption_check_covers_the_values_that_lists_return(tmp_path: Path) -> None:
     async with inprocess_cluster(tmp_path) as cluster:
         checks = await fill_and_get_checkers(cluster)
@@ -118,6 +120,7 @@ async def test_corruption_check_covers_the_values_that_lists_return(tmp_path: Pa
         await checks[2].compare_with_peers()
 
 
+@pytest.mark.medium
 async def test_compaction_hash_check_runs_once_per_compaction(tmp_path: Path) -> None:
     log = tmp_path / "log"
 

@@ -30,6 +30,7 @@ def test_stall_is_reported_once_from_the_election_timeout_until_it_is_over(
         assert ended.startswith("writes are no longer stalled lasted=3.")
 
 
+@pytest.mark.soak
 def test_fsync_check_reports_over_one_percent_of_slow_fsyncs_for_five_minutes() -> None:
     with simulated_cluster(1, *RARE_TICKS) as bed:
         fsyncs = bed.member.storage.wal.fsync_seconds
@@ -45,6 +46,7 @@ def test_fsync_check_reports_over_one_percent_of_slow_fsyncs_for_five_minutes() 
                 fsyncs.observe(seconds)
 
 
+@pytest.mark.soak
 def test_service_probe_says_why_requests_time_out() -> None:
     with simulated_cluster(3) as bed:
         follower = bed.followers[0]

@@ -35,6 +35,7 @@ async def test_member_stops_only_if_a_quorum_of_witnesses_contradicts_it(
         assert stopped == [1] * (len(witnesses) == 2)
 
 
+@pytest.mark.medium
 def test_hashes_are_compared_at_the_scrub_interval() -> None:
     with simulated_cluster(2, *RARE_TICKS, "--scrub-interval=20s") as bed:
         checker = bed.leader.opened.jobs.hash_checker

@@ -43,6 +43,7 @@ async def test_default_member_reports_only_missing_compaction(tmp_path: Path) ->
         assert found == [(DoctorCheck.COMPACTION, Severity.WARNING)]
 
 
+@pytest.mark.medium
 async def test_space_quota_check_reports_usage_and_then_the_excess(tmp_path: Path) -> None:
     async with running(tmp_path, "--quota-backend-bytes=1000000") as member:
 
@@ -187,6 +188,7 @@ def test_peer_auth_check_reports_an_open_peer_port_beside_client_auth(
     assert len(list(member_checks.check_peer_auth(config, auth, keys))) == is_reported
 
 
+@pytest.mark.medium
 async def test_peer_auth_check_follows_auth_and_the_feature_level(tmp_path: Path) -> None:
     async with running(tmp_path, "--listen-peer-urls=http://0.0.0.0:2380") as member:
         assert not findings(member, DoctorCheck.PEER_AUTH)

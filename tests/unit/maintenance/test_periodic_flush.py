@@ -26,6 +26,7 @@ async def put_until_flushed(member: RunningMember, key: bytes) -> None:
     await until(lambda: member.jobs.flusher.flushed_index >= applied, "the flush")
 
 
+@pytest.mark.medium
 async def test_quiet_member_never_serves_an_old_state_after_losing_its_wal(tmp_path: Path) -> None:
     async with running(tmp_path / "data") as member:
         await put_until_flushed(member, b"acknowledged")

@@ -99,6 +99,7 @@ async def test_samples_are_rewritten_after_a_write_error(
     assert [harness.times.time_of(revision) for revision in (2, 3)] == [1001, 1002]
 
 
+@pytest.mark.medium
 async def test_old_samples_are_thinned_out(
     opened: KeyspaceHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -45,6 +45,7 @@ async def running_scrubber(
             await scrubber.close()
 
 
+@pytest.mark.medium
 async def test_scrub_covers_only_recent_verified_entries_without_corruption(tmp_path: Path) -> None:
     async with snapshot_pair(tmp_path) as (site, _):
         site.fill(10)
@@ -99,6 +100,7 @@ async def test_periodic_scrub_finds_corruption_behind_the_block_cache(tmp_path: 
         assert reporter.count == 1
 
 
+@pytest.mark.medium
 async def test_scrub_starts_again_on_the_database_of_a_snapshot(tmp_path: Path) -> None:
     paused = threading.Event()
     resume = threading.Event()

@@ -6,6 +6,8 @@ from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 
+import pytest
+
 from rusd.maintenance.space_quota import exempt_staged_snapshots
 from rusd.mvcc.store.backend import new_batch
 from rusd.pb.rpc_pb2 import NOSPACE, PutRequest, RequestOp, TxnRequest
@@ -15,6 +17,7 @@ from tests.support.inprocess_member import running, until
 MIB = 1 << 20
 
 
+@pytest.mark.medium
 async def test_quota_counts_a_small_value_once(tmp_path: Path) -> None:
     async with running(tmp_path, f"--quota-backend-bytes={MIB}") as member:
         count = 0

@@ -39,6 +39,7 @@ async def overwrite_key(member: RunningMember, count: int) -> object:
     return response
 
 
+@pytest.mark.medium
 async def test_compaction_leads_to_automatic_defragmentation_and_clears_the_alarm(
     tmp_path: Path,
 ) -> None:
@@ -128,6 +129,7 @@ async def test_quota_recovery_is_automatic_with_auto_compaction(tmp_path: Path) 
         assert member.jobs.remediation_log.counts["reclaimed"]
 
 
+@pytest.mark.medium
 async def test_writes_stay_rejected_with_reclaim_space_disabled(tmp_path: Path) -> None:
     async with running(tmp_path, QUOTA_FLAG, "--reclaim-space=false") as member:
         assert await overwrite_key(member, 100) == NO_SPACE
@@ -136,6 +138,7 @@ async def test_writes_stay_rejected_with_reclaim_space_disabled(tmp_path: Path) 
         assert await overwrite_key(member, 1) == NO_SPACE
 
 
+@pytest.mark.medium
 async def test_alarm_is_cleared_after_a_crash(tmp_path: Path) -> None:
     async with running(tmp_path / "before", QUOTA_FLAG) as member:
         assert await overwrite_key(member, 100) == NO_SPACE
@@ -146,6 +149,7 @@ async def test_alarm_is_cleared_after_a_crash(tmp_path: Path) -> None:
         await until(lambda: NOSPACE not in member.applier.alarms, "the alarm is cleared")
 
 
+@pytest.mark.medium
 async def test_alarm_is_cleared_after_a_restart_between_compaction_and_defragmentation(
     tmp_path: Path,
 ) -> None:
@@ -156,6 +160,7 @@ async def test_alarm_is_cleared_after_a_restart_between_compaction_and_defragmen
         await until(lambda: NOSPACE not in member.applier.alarms, "the alarm is cleared")
 
 
+@pytest.mark.medium
 async def test_alarm_is_cleared_after_a_restart_with_a_larger_quota(tmp_path: Path) -> None:
     async with running(tmp_path, QUOTA_FLAG) as member:
         assert await overwrite_key(member, 100) == NO_SPACE
@@ -163,6 +168,7 @@ async def test_alarm_is_cleared_after_a_restart_with_a_larger_quota(tmp_path: Pa
         await until(lambda: NOSPACE not in member.applier.alarms, "the alarm is cleared")
 
 
+@pytest.mark.medium
 async def test_quota_recovery_logs_how_much_space_must_be_freed(tmp_path: Path) -> None:
     log = tmp_path / "log"
     async with running(tmp_path / "data", QUOTA_FLAG, log=Logger(outputs=[str(log)])) as member:
@@ -178,6 +184,7 @@ async def test_quota_recovery_logs_how_much_space_must_be_freed(tmp_path: Path) 
         await until(lambda: NOSPACE not in member.applier.alarms, "the alarm is cleared")
 
 
+@pytest.mark.medium
 async def test_leader_clears_the_alarm_of_a_member_that_is_down(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -56,6 +56,7 @@ async def stopped_after_comparing(cluster: InProcessCluster) -> list[int]:
     return stopped
 
 
+@pytest.mark.soak_except("auth revision-3")
 @pytest.mark.parametrize(("field", "diverged"), [("keys", 1), *((each, 3) for each in DIVERGENCES)])
 @pytest.mark.medium
 async def test_contradicted_member_stops_even_if_it_leads(
@@ -68,6 +69,7 @@ async def test_contradicted_member_stops_even_if_it_leads(
         assert f"({field} " in str(cluster[diverged].replica.failure)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("third", ["unreachable", "different"])
 async def test_difference_without_an_agreeing_quorum_is_only_reported(
     tmp_path: Path, third: str
@@ -83,6 +85,7 @@ async def test_difference_without_an_agreeing_quorum_is_only_reported(
         await cluster[1].write(b"still writable")
 
 
+@pytest.mark.medium
 async def test_half_of_the_voters_stop_no_member(tmp_path: Path) -> None:
     async with cluster_with_a_key(tmp_path) as cluster:
         cluster[1].consensus.membership_changer._strict_reconfig_check = False
@@ -93,6 +96,7 @@ async def test_half_of_the_voters_stop_no_member(tmp_path: Path) -> None:
         assert list(cluster[1].jobs.summary_checker.mismatches) == [2]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("has_diverged", [False, True])
 async def test_lagging_member_is_compared_at_its_own_index(
     tmp_path: Path, has_diverged: bool
@@ -106,6 +110,7 @@ async def test_lagging_member_is_compared_at_its_own_index(
         assert (cluster[3].replica.failure is not None) == has_diverged
 
 
+@pytest.mark.medium
 async def test_idle_cluster_writes_and_sends_nothing(tmp_path: Path) -> None:
     async with cluster_with_a_key(tmp_path) as cluster:
         before = cluster[1].last_entry
@@ -115,6 +120,7 @@ async def test_idle_cluster_writes_and_sends_nothing(tmp_path: Path) -> None:
         assert cluster[1].last_entry == before
 
 
+@pytest.mark.medium
 async def test_field_of_a_later_release_is_ignored(tmp_path: Path) -> None:
     async with cluster_with_a_key(tmp_path) as cluster:
         longer = (*cluster[1].applier.summary(), 5)
@@ -136,6 +142,7 @@ async def test_member_with_another_history_gets_no_summary(tmp_path: Path) -> No
         assert await cluster[2].consensus.peers.call(1, PeerMethod.SUMMARY, request, 30) == b""
 
 
+@pytest.mark.medium
 async def test_copy_is_no_witness_until_every_voter_has_agreed_with_it(tmp_path: Path) -> None:
     async with cluster_with_a_key(tmp_path) as cluster:
         cluster.isolate(3)
@@ -162,6 +169,7 @@ async def test_copy_is_no_witness_until_every_voter_has_agreed_with_it(tmp_path:
         assert await stopped_after_comparing(cluster) == [2]
 
 
+@pytest.mark.medium
 async def test_no_snapshot_is_exchanged_until_the_differing_voter_stops(tmp_path: Path) -> None:
     async with cluster_with_a_key(tmp_path) as cluster:
         term = cluster[1].raw_node.term

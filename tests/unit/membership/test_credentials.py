@@ -9,6 +9,7 @@ from rusd.pb.membership_pb2 import RejoinRequest
 _HASH = bcrypt.hashpw(b"right", bcrypt.gensalt(4))
 
 
+@pytest.mark.medium
 def test_password_proof_is_valid_only_for_its_password_and_claim() -> None:
     request = RejoinRequest(peer_urls=["http://a"])
     claim = rejoin_claim(request, b"challenge", b"key")

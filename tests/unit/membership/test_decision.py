@@ -891,6 +891,7 @@ def transcript() -> str:
     return "\n".join(lines)
 
 
+@pytest.mark.medium
 def test_decisions_match_the_transcript() -> None:
     """After a deliberate change, run this module with `python -m`, and review the diff."""
     assert transcript() == TRANSCRIPT.read_text()

@@ -91,6 +91,7 @@ async def test_automatic_finalization_is_retried_but_never_runs_twice_at_once(
                 assert finalize.await_count == attempts
 
 
+@pytest.mark.medium
 async def test_upgrade_is_not_finalized_while_a_member_runs_the_previous_version(
     tmp_path: Path,
 ) -> None:

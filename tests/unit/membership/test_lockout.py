@@ -29,6 +29,7 @@ def problems(bed, check, name="m1"):
     return "\n".join(each.message for each in findings if each.check is check)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("security", Security)
 def test_member_with_credentials_reports_no_lockout(bed, security):
     bed.security = security
@@ -36,6 +37,7 @@ def test_member_with_credentials_reports_no_lockout(bed, security):
     assert not problems(bed, DoctorCheck.REJOIN) + problems(bed, DoctorCheck.RESTART)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("size", "is_reported"), [(1, False), (2, True)])
 def test_missing_password_is_reported_if_there_are_peers_to_rejoin(bed, size, is_reported):
     bed.start_cluster(size)
@@ -43,6 +45,7 @@ def test_missing_password_is_reported_if_there_are_peers_to_rejoin(bed, size, is
     assert ("it has no root password" in problems(bed, DoctorCheck.REJOIN)) == is_reported
 
 
+@pytest.mark.medium
 def test_stale_password_is_reported_until_its_file_is_updated(bed):
     bed.security = Security.PASSWORD
     bed.start_cluster(3)
@@ -65,6 +68,7 @@ def test_files_that_would_prevent_a_restart_are_reported(bed):
     assert "would not start" in problems(bed, DoctorCheck.RESTART, "m2")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("edit", "problem"),
     [
@@ -89,6 +93,7 @@ def test_edited_configuration_file_is_checked(bed, edit, problem):
     assert bool(reported) == bool(problem)
 
 
+@pytest.mark.medium
 def test_automatic_finalization_waits_until_every_member_could_rejoin(bed):
     bed.add_cluster(3, False, "--upgrade-finalize=2s")
     for member in bed.members.values():

@@ -40,6 +40,7 @@ async def forged_rejoin_code(cluster: InProcessCluster, id_: int, **fields: Any)
     return pb.RejoinResponse.FromString(body).code
 
 
+@pytest.mark.medium
 async def test_member_with_an_empty_disk_rejoins_automatically(tmp_path: Path) -> None:
     async with inprocess_cluster(tmp_path) as cluster:
         leader = cluster[1]
@@ -71,6 +72,7 @@ async def test_member_with_an_empty_disk_rejoins_automatically(tmp_path: Path) -
         assert not leader.applier.alarms.active()
 
 
+@pytest.mark.medium
 async def test_alarms_of_a_removed_member_are_cleared(tmp_path: Path) -> None:
     async with inprocess_cluster(tmp_path) as cluster:
         leader = cluster[1]
@@ -91,6 +93,7 @@ async def test_alarms_of_a_removed_member_are_cleared(tmp_path: Path) -> None:
         )
 
 
+@pytest.mark.medium
 async def test_member_without_a_quorum_grants_no_slot(tmp_path: Path) -> None:
     """Its member list may be outdated: here it takes a member for one that was never started."""
     async with inprocess_cluster(tmp_path) as cluster:
@@ -105,6 +108,7 @@ async def test_member_without_a_quorum_grants_no_slot(tmp_path: Path) -> None:
             assert await forged_rejoin_code(cluster, 3) == pb.NO_QUORUM
 
 
+@pytest.mark.medium
 async def test_dead_learner_gives_its_slot_to_a_joining_member(tmp_path: Path) -> None:
     async with inprocess_cluster(tmp_path) as cluster:
         changes = cluster[1].consensus.membership_changer

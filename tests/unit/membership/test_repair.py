@@ -37,6 +37,7 @@ async def verify_leader(cluster: InProcessCluster) -> None:
     )
 
 
+@pytest.mark.medium
 async def test_corrupt_member_is_replaced_beside_a_healthy_quorum(tmp_path: Path) -> None:
     async with inprocess_cluster(tmp_path, environment=_NO_WAITING_PERIOD) as cluster:
         await verify_leader(cluster)
@@ -45,6 +46,7 @@ async def test_corrupt_member_is_replaced_beside_a_healthy_quorum(tmp_path: Path
         assert 3 in cluster[1].membership.removed
 
 
+@pytest.mark.medium
 async def test_corrupt_leader_replaces_no_member(tmp_path: Path) -> None:
     async with inprocess_cluster(tmp_path, environment=_NO_WAITING_PERIOD) as cluster:
         await verify_leader(cluster)
@@ -53,6 +55,7 @@ async def test_corrupt_leader_replaces_no_member(tmp_path: Path) -> None:
         assert 3 in cluster[1].membership.members
 
 
+@pytest.mark.medium
 async def test_corrupt_member_stays_while_the_quorum_needs_it(tmp_path: Path) -> None:
     async with inprocess_cluster(tmp_path, environment=_NO_WAITING_PERIOD) as cluster:
         await verify_leader(cluster)
@@ -64,6 +67,7 @@ async def test_corrupt_member_stays_while_the_quorum_needs_it(tmp_path: Path) ->
         assert 3 in cluster[1].membership.members
 
 
+@pytest.mark.medium
 async def test_corrupt_members_are_replaced_one_at_a_time(tmp_path: Path) -> None:
     async with inprocess_cluster(tmp_path, environment=_NO_WAITING_PERIOD) as cluster:
         await verify_leader(cluster)

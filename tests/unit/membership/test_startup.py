@@ -187,6 +187,7 @@ async def test_data_is_foreign_only_if_dns_says_so(tmp_path: Path, error: str) -
         assert (await member.jobs.prober.probe_peers()).peer_urls == ("http://10.0.0.1:1",)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("lost", ["nothing", "tables", "log", "identity file", "all but the file"])
 async def test_corrupt_data_is_identified_by_whatever_is_readable(
     tmp_path: Path, lost: str
@@ -231,6 +232,7 @@ async def test_log_supplies_the_commits_after_an_outdated_summary(tmp_path: Path
     )
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("disk", [None, DataDirState.CORRUPT])
 async def test_wal_of_another_database_is_refused(
     tmp_path: Path, disk: DataDirState | None

@@ -113,6 +113,7 @@ def test_old_get_skips_the_other_versions(
     assert 1 <= len(reads) < 20
 
 
+@pytest.mark.medium
 def test_old_range_skips_the_other_versions(store: KeyspaceHarness, reads: list[str]) -> None:
     keys = numbered(b"k", 100)
     revision = put_all(store, keys * 50)

@@ -33,6 +33,7 @@ async def test_only_high_request_rates_are_batched(
         assert fewest_batches <= follower.proposer.in_flight[0] <= most_batches
 
 
+@pytest.mark.medium
 @pytest.mark.interpreted
 async def test_leader_proposes_after_its_fsync_without_waiting_for_commit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

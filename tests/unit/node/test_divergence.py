@@ -3,6 +3,8 @@
 import json
 from pathlib import Path
 
+import pytest
+
 from rusd.api import errors
 from rusd.node.divergence import divergence_reason
 from rusd.node.errors import DivergedError
@@ -77,6 +79,7 @@ async def assert_rejects_clients(member: ClusterMember) -> None:
     assert (await get_health(member, "/health", "exclude=CORRUPT&serializable=true")).status == 200
 
 
+@pytest.mark.medium
 async def test_member_with_an_old_copy_of_its_disk_serves_no_clients(tmp_path: Path) -> None:
     async with inprocess_cluster(tmp_path) as cluster:
         await put(cluster[1], b"old")
@@ -97,6 +100,7 @@ async def test_member_with_an_old_copy_of_its_disk_serves_no_clients(tmp_path: P
         await assert_rejects_clients(member)
 
 
+@pytest.mark.medium
 async def test_member_with_writes_that_the_cluster_has_lost_serves_no_clients(
     tmp_path: Path,
 ) -> None:

@@ -53,6 +53,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.medium
 def test_grpc_starts_no_threads_in_a_forked_worker() -> None:
     """Such threads sometimes aborted a standby's bcrypt worker before it was executed."""
     assert run_command(sys.executable, "-c", _FORK_WITH_OPEN_CHANNEL).stdout == "1\n"

@@ -50,6 +50,7 @@ async def test_stopping_without_leader_fails_writes_immediately(cluster: InProce
     cluster[1].proposer._closed_error = None
 
 
+@pytest.mark.medium
 async def test_write_contained_in_snapshot_is_not_proposed_again(tmp_path: Path) -> None:
     """The follower never sees the entry, so a new term must not make it count as lost."""
     async with inprocess_cluster(tmp_path) as cluster:
@@ -121,6 +122,7 @@ async def test_write_during_leader_transfer_resumes_afterwards(cluster: InProces
     put_revision(await caller.wait_response(1))
 
 
+@pytest.mark.medium
 async def test_timed_out_writes_are_applied_at_most_once(tmp_path: Path) -> None:
     async with inprocess_cluster(tmp_path, ProposalLimits(request_timeout_s=0.3)) as cluster:
         caller = ResponseRecorder()

@@ -45,6 +45,7 @@ async def test_pending_renewal_goes_to_new_leader(tmp_path: Path, successor: int
         assert await renewal == 100
 
 
+@pytest.mark.medium
 async def test_repeated_promotion_succeeds_if_first_attempt_was_applied(tmp_path: Path) -> None:
     async with inprocess_cluster(tmp_path) as cluster:
         for member in cluster:
@@ -60,6 +61,7 @@ async def test_repeated_promotion_succeeds_if_first_attempt_was_applied(tmp_path
         assert not any(each.isLearner for each in await promotion)
 
 
+@pytest.mark.medium
 async def test_lost_membership_change_fails_at_leader_change(tmp_path: Path) -> None:
     async with inprocess_cluster(tmp_path) as cluster:
         cluster.isolate(1)

@@ -164,6 +164,7 @@ async def test_expiry_deletes_only_that_leases_keys_in_one_revision(tmp_path: Pa
         assert member.keyspace.revision == revision + 1
 
 
+@pytest.mark.medium
 async def test_expiry_revokes_more_leases_than_one_tick_handles(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         for lease in range(1, 3001):

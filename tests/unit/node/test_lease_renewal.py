@@ -152,6 +152,7 @@ async def test_new_leader_restarts_ttl_of_inherited_lease(cluster: InProcessClus
     assert seconds_left(cluster[2], 3) == 100 + ELECTION_TIMEOUT_S
 
 
+@pytest.mark.medium
 async def test_deposed_leader_drops_its_queued_lease_expiries(tmp_path: Path) -> None:
     async with inprocess_cluster(tmp_path) as cluster:
         deposed = cluster[1]
@@ -175,6 +176,7 @@ async def test_deposed_leader_drops_its_queued_lease_expiries(tmp_path: Path) ->
         assert 4 in deposed.lessor
 
 
+@pytest.mark.medium
 async def test_renewal_of_checkpointed_lease_survives_failover(tmp_path: Path) -> None:
     """The renewal is acknowledged only after the log has restored the full TTL."""
     async with inprocess_cluster(tmp_path) as cluster:
@@ -220,6 +222,7 @@ async def test_abandoned_lease_expires_despite_frequent_failovers(tmp_path: Path
         await until(lambda: 6 not in leader.lessor, "the lease expires")
 
 
+@pytest.mark.medium
 async def test_renewal_without_leader_fails_with_no_leader(tmp_path: Path) -> None:
     async with inprocess_cluster(tmp_path, ProposalLimits(request_timeout_s=0.2)) as cluster:
         await cluster.depose(1)

@@ -34,6 +34,7 @@ async def test_failing_read_callback_does_not_affect_other_reads(cluster: InProc
     assert [type(error) for error in outcomes] == [type(None), InternalReadError]
 
 
+@pytest.mark.medium
 async def test_unconfirmed_read_times_out(tmp_path: Path) -> None:
     async with inprocess_cluster(tmp_path, ProposalLimits(request_timeout_s=0.3)) as cluster:
         cluster.isolate(1)
@@ -62,6 +63,7 @@ async def test_stopping_member_fails_pending_reads(cluster: InProcessCluster) ->
     assert isinstance(await read, StoppedError)
 
 
+@pytest.mark.medium
 @pytest.mark.interpreted
 async def test_read_waits_until_snapshot_is_installed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

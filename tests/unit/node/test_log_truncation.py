@@ -92,6 +92,7 @@ async def _count_snapshots_to_catch_up(cluster: InProcessCluster) -> int:
     return len(cluster[1].consensus.snapshot_sender.transfers)
 
 
+@pytest.mark.medium
 async def test_follower_catches_up_from_the_wal_which_is_then_truncated(tmp_path: Path) -> None:
     async with inprocess_cluster(tmp_path, environment=_ENVIRONMENT) as cluster:
         log = await _lag_behind_memory(cluster)
@@ -99,6 +100,7 @@ async def test_follower_catches_up_from_the_wal_which_is_then_truncated(tmp_path
         await put_until_wal_is_truncated(log, cluster[1].wal)
 
 
+@pytest.mark.medium
 @pytest.mark.interpreted
 async def test_retained_entries_do_not_fill_the_disk(tmp_path: Path) -> None:
     async with inprocess_cluster(tmp_path, environment=_ENVIRONMENT) as cluster:
@@ -108,6 +110,7 @@ async def test_retained_entries_do_not_fill_the_disk(tmp_path: Path) -> None:
         assert await _count_snapshots_to_catch_up(cluster) == 1
 
 
+@pytest.mark.medium
 @pytest.mark.interpreted
 async def test_full_disk_releases_retained_entries_without_another_write(tmp_path: Path) -> None:
     async with inprocess_cluster(tmp_path, environment=_ENVIRONMENT) as cluster:
@@ -185,6 +188,7 @@ async def test_truncation_keeps_the_entries_applied_during_a_flush(tmp_path: Pat
         assert member.keyspace.revision == 61
 
 
+@pytest.mark.medium
 async def test_wal_keeps_entries_retained_in_memory(tmp_path: Path) -> None:
     async with inprocess_cluster(tmp_path, environment=_ENVIRONMENT) as cluster:
         log = TruncatedMember(cluster[1], entries=20)
@@ -193,6 +197,7 @@ async def test_wal_keeps_entries_retained_in_memory(tmp_path: Path) -> None:
             assert cluster[1].wal.first_index <= log.raw.first_index
 
 
+@pytest.mark.medium
 async def test_slightly_lagging_follower_catches_up_without_snapshot(tmp_path: Path) -> None:
     async with inprocess_cluster(tmp_path, environment=_ENVIRONMENT) as cluster:
         log = TruncatedMember(cluster[1])

@@ -21,6 +21,7 @@ def settled_line_count(bed: "JobTestbed") -> int:
     return len(bed.logged(""))
 
 
+@pytest.mark.soak
 def test_healthy_cluster_under_load_logs_nothing() -> None:
     with simulated_cluster(3) as bed:
         start = settled_line_count(bed)
@@ -29,6 +30,7 @@ def test_healthy_cluster_under_load_logs_nothing() -> None:
         assert bed.logged("")[start:] == []
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("flags", [(), ("--pre-vote=false",)])
 def test_ten_minutes_without_a_quorum_add_few_lines(flags: tuple[str, ...]) -> None:
     with simulated_cluster(3, *flags) as bed:
@@ -44,6 +46,7 @@ def test_ten_minutes_without_a_quorum_add_few_lines(flags: tuple[str, ...]) -> N
         assert len(bed.logged("1 of 3 voters are reachable")) == 7
 
 
+@pytest.mark.soak
 def test_flapping_link_is_summarized() -> None:
     with simulated_cluster(3) as bed:
         start = settled_line_count(bed)

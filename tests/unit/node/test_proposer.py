@@ -98,6 +98,7 @@ async def test_full_queue_borrows_memory_and_rejects_only_without_any(
         assert member.put(caller, 6), "the queue accepts requests again"
 
 
+@pytest.mark.medium
 async def test_large_writes_wait_for_memory_and_are_not_rejected(tmp_path: Path) -> None:
     """Their reservations fill the budget, so the queue could not borrow for them a second time."""
     limits = ProposalLimits(max_queued_bytes=1 << 20, request_timeout_s=WAIT_TIMEOUT_S)
@@ -147,6 +148,7 @@ async def test_queued_and_inflight_requests_time_out(tmp_path: Path) -> None:
         assert {b"k", b"later"} <= set(member.keyspace.live_keys(b"", None))
 
 
+@pytest.mark.medium
 @pytest.mark.interpreted
 async def test_continuously_busy_queue_causes_no_timeouts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

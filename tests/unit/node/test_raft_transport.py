@@ -44,6 +44,7 @@ async def test_timeout_error_names_same_cause_as_etcd(tmp_path: Path) -> None:
         assert await caller.wait_response(5) == errors.TIMEOUT
 
 
+@pytest.mark.medium
 async def test_member_waits_for_clients_to_reconnect_to_restarted_peers(tmp_path: Path) -> None:
     """The last member of a rolling restart keeps serving until clients have found the others."""
     async with inprocess_cluster(tmp_path) as cluster:
@@ -61,6 +62,7 @@ async def test_member_waits_for_clients_to_reconnect_to_restarted_peers(tmp_path
         assert not connections.client_reconnect_wait_s
 
 
+@pytest.mark.medium
 async def test_member_that_started_first_does_not_wait_for_clients(tmp_path: Path) -> None:
     async with inprocess_cluster(tmp_path) as cluster:
         for member in (2, 3):

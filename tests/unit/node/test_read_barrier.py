@@ -241,6 +241,7 @@ async def test_fenced_primary_serves_leases_and_users_but_no_keys(tmp_path: Path
         assert (await member.request(rpc.AuthUserListRequest())).users == []
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "read", [HistoryRequest(key=KEY), DiffRequest(prefix=KEY)], ids=["history", "diff"]
 )

@@ -133,6 +133,7 @@ FIRST_STATE = HardState(1, 0, 1)
 FIRST_SNAPSHOT = Snapshot(1, 1, ConfState(voters=(1, 2, 3)), (EMPTY_CLUSTER_EPOCH,))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "own", [INITIAL_MEMBER, JOINING_MEMBER], ids=["initial member", "joining member"]
 )
@@ -153,6 +154,7 @@ def test_new_member_state_is_the_same_after_repeated_starts(
             }
 
 
+@pytest.mark.medium
 @pytest.mark.interpreted
 def test_bootstrap_completes_after_crash_at_any_step(directory: MemberDirectory) -> None:
     def found() -> None:
@@ -386,6 +388,7 @@ def test_wal_behind_backend_is_reset_to_applied_index(
         assert persisted.entries[-1] == put(6, 4)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("force", [False, True])
 @pytest.mark.parametrize(("applied_term", "vote"), [(2, 3), (5, 0)])
 def test_recovered_term_is_not_below_that_of_an_applied_entry(
@@ -446,6 +449,7 @@ def test_recovery_loads_recent_applied_entries_for_followers(directory: MemberDi
         assert (persisted.snapshot.index, [*persisted.entries]) == (7, entries[4:])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("is_partly_applied", [False, True])
 def test_recovery_counts_applied_entries_as_committed(
     directory: MemberDirectory, is_partly_applied: bool
@@ -481,6 +485,7 @@ def test_recovery_discards_the_tombstones_of_an_unfinished_bulk_delete(tmp_path:
         assert recovered.applier.keyspace.key_count == 2
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("lost", ["key", "lease", "overwrite"])
 def test_recovery_rejects_a_database_that_differs_from_its_totals(
     tmp_path: Path, lost: str
@@ -509,6 +514,7 @@ def test_recovery_rejects_a_database_that_differs_from_its_totals(
         pass
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("row", [b"lease/", b"revision", b"conf_state", b"member/"])
 def test_recovery_reports_a_lost_state_row_as_corruption(tmp_path: Path, row: bytes) -> None:
     directory = MemberDirectory(tmp_path)

@@ -53,6 +53,7 @@ async def test_raft_core_exception_stops_member(
         broken.failures.clear()
 
 
+@pytest.mark.medium
 async def test_violated_raft_invariant_stops_only_that_member(tmp_path: Path) -> None:
     async with inprocess_cluster(tmp_path) as cluster:
         broken = cluster[2]
@@ -101,6 +102,7 @@ async def test_repeated_append_is_acknowledged_only_after_fsync(cluster: InProce
     await until(acknowledgements, "the append is acknowledged")
 
 
+@pytest.mark.medium
 async def test_vote_is_sent_only_after_fsync(tmp_path: Path) -> None:
     async with inprocess_cluster(tmp_path) as cluster:
         voter = cluster[3]

@@ -30,6 +30,7 @@ from tests.support.cluster.guards import (
 from tests.support.members import Member, free_ports, rusd_command, wait_for
 
 
+@pytest.mark.medium
 def test_half_of_the_members_do_not_bootstrap(tmp_path: Path) -> None:
     """The other half is down, and may have the data of an existing cluster."""
     with cluster_with_data(tmp_path, size=2) as cluster:
@@ -40,7 +41,7 @@ def test_half_of_the_members_do_not_bootstrap(tmp_path: Path) -> None:
         assert_not_bootstrapped(wiped)
 
 
-@pytest.mark.medium
+@pytest.mark.soak
 def test_members_with_corrupt_data_do_not_bootstrap_an_empty_cluster(tmp_path: Path) -> None:
     with cluster_with_data(tmp_path) as cluster:
         cluster.close()
@@ -68,6 +69,7 @@ def test_corrupt_member_and_an_empty_one_do_not_bootstrap(tmp_path: Path) -> Non
         assert_not_bootstrapped(wiped, corrupt)
 
 
+@pytest.mark.medium
 def test_member_without_its_wal_keeps_its_data_unless_the_others_have_a_quorum(
     tmp_path: Path,
 ) -> None:

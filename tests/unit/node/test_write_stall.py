@@ -83,6 +83,7 @@ async def test_write_stall_pauses_physical_compaction(tmp_path: Path) -> None:
         )
 
 
+@pytest.mark.medium
 async def test_stalled_leader_renews_leases_but_passes_no_revocation(tmp_path: Path) -> None:
     async with inprocess_cluster(tmp_path) as cluster:
         leader = cluster[1]
@@ -98,6 +99,7 @@ async def test_stalled_leader_renews_leases_but_passes_no_revocation(tmp_path: P
         assert await renewal == 0
 
 
+@pytest.mark.medium
 async def test_stalled_follower_bounds_its_backlog_and_catches_up(tmp_path: Path) -> None:
     async with inprocess_cluster(tmp_path) as cluster:
         leader = cluster[1]
@@ -134,6 +136,7 @@ async def test_long_write_stall_counts_as_a_disk_stall(tmp_path: Path) -> None:
         assert not monitor._is_stalled
 
 
+@pytest.mark.medium
 async def test_member_is_unhealthy_but_live_once_a_stall_outlasts_the_request_timeout(
     tmp_path: Path,
 ) -> None:

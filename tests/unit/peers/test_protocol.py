@@ -76,6 +76,7 @@ def single_frame(data: bytes) -> tuple[int, memoryview]:
     return frame
 
 
+@pytest.mark.medium
 @given(messages)
 @example(Message(MessageKind.APPEND, 1, 2, entries=(Entry(1, 2, bytes(40_000)),) * 2))
 @example(Message(MessageKind.APPEND, 1, 2, entries=(Entry(1, 2, bytes(40_000)), Entry(1, 3, b""))))
@@ -85,6 +86,7 @@ def test_raft_message_round_trip(message: Message) -> None:
     assert protocol.decode_message(payload) == message
 
 
+@pytest.mark.medium
 @given(
     st.builds(Hello, st.integers(0, 99), ids, ids, ids, st.text(), st.lists(st.text()).map(tuple))
 )

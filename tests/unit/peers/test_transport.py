@@ -338,6 +338,7 @@ async def test_stop_closes_inbound_streams() -> None:
 # Handshake
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("cluster", "claims", "reason"),
     [

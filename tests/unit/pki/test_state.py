@@ -96,6 +96,7 @@ def test_records_survive_a_clock_that_is_ahead(tmp_path: Path) -> None:
     assert unrevoked in records
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("port", ["client", "peer"])
 def test_member_that_missed_a_rotation_connects_until_its_ca_is_retired(
     tmp_path: Path, port: str

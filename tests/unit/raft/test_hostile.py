@@ -35,6 +35,7 @@ MESSAGES = st.builds(
 )
 
 
+@pytest.mark.medium
 @settings(deadline=None)
 @given(st.lists(MESSAGES, max_size=8), st.sampled_from([0, 1, 2]))
 def test_arbitrary_messages_never_raise_or_lose_state(messages: list[Message], leader: int) -> None:

@@ -14,6 +14,7 @@ def _progress(match: int = 0, next_index: int = 10) -> Progress:
     return Progress(Inflights(max_messages=3, max_bytes=100), next_index, match)
 
 
+@pytest.mark.medium
 @given(
     st.integers(1, 4),
     st.integers(1, 30),

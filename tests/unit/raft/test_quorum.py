@@ -1,5 +1,6 @@
 """Tests of quorum calculations."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -28,6 +29,7 @@ def test_quorum_index_needs_a_majority(config: ConfState, indexes: dict[int, int
         assert agreed == max(index for index in range(10) if has_quorum(index))
 
 
+@pytest.mark.medium
 @given(CONFIGS, VOTES)
 def test_vote_result_needs_a_majority(config: ConfState, votes: dict[int, bool]) -> None:
     voters = config.voters

@@ -33,6 +33,7 @@ def _next_state(listener: socket.socket) -> bytes:
     return message
 
 
+@pytest.mark.medium
 def test_member_notifies_ready_and_stopping(notify_socket: socket.socket, tmp_path: Path) -> None:
     environment = {"NOTIFY_SOCKET": notify_socket.getsockname()}
     member = Member(rusd_command(), tmp_path / "member", environment=environment)
@@ -47,6 +48,7 @@ def test_member_notifies_ready_and_stopping(notify_socket: socket.socket, tmp_pa
         member.close()
 
 
+@pytest.mark.medium
 def test_waiting_member_notifies_its_reason_and_clears_it(
     notify_socket: socket.socket, tmp_path: Path
 ) -> None:
@@ -96,6 +98,7 @@ def test_status_is_one_line_that_systemd_accepts(
     assert message.decode().startswith("STATUS=starting: a\\nREADY=1é")
 
 
+@pytest.mark.medium
 def test_missing_notify_socket_does_not_stop_the_member(tmp_path: Path) -> None:
     environment = {"NOTIFY_SOCKET": str(tmp_path / "missing")}
     member = Member(rusd_command(), tmp_path / "member", environment=environment)

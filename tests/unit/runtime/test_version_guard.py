@@ -40,6 +40,7 @@ def test_worker_of_the_same_version_gets_its_arguments() -> None:
     assert subprocess.check_output(command, input=b"cnVzZA==") == b"rusd"
 
 
+@pytest.mark.medium
 @pytest.mark.usefixtures("upgraded")
 @pytest.mark.parametrize("module", WORKERS)
 def test_worker_of_another_version_exits_with_a_message(module: str) -> None:

@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+
 from rusd.api import errors
 from rusd.pb.rpc_pb2 import MemberRemoveRequest
 from rusd.statemachine.membership import MemberNotFoundError
@@ -14,6 +16,7 @@ async def test_removal_of_member_zero_fails_on_every_member(cluster: InProcessCl
         assert await member.request(MemberRemoveRequest(ID=0)) == not_found
 
 
+@pytest.mark.medium
 async def test_snapshot_metrics_of_a_member_end_with_its_removal(tmp_path: Path) -> None:
     async with inprocess_cluster(tmp_path) as cluster:
         consensus = cluster[1].consensus

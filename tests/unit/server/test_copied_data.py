@@ -144,6 +144,7 @@ async def assert_corrupt(root: Path, layout: str, reason: str) -> None:
     assert file_contents(root / "wal") == before
 
 
+@pytest.mark.soak_except("etcdutl restore", "archive restore", "other old")
 @pytest.mark.parametrize(
     "source",
     [pytest.param(each, marks=[pytest.mark.slow] * (each in SLOW_SOURCES)) for each in OUTCOMES],

@@ -129,6 +129,7 @@ def kill_and_retry(scenario, security, step, *, is_emptied):
     return True
 
 
+@pytest.mark.soak_except("initial_member-open-True-13", "third_voter-password-False-13")
 @pytest.mark.interpreted
 @pytest.mark.parametrize(
     "stride", [pytest.param(13, marks=pytest.mark.medium), pytest.param(1, marks=pytest.mark.soak)]

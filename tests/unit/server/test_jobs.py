@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+
 from rusd.diagnosis.findings import DoctorCheck
 from rusd.maintenance.diagnostics import run_checks
 from rusd.pki.authority import CertificateAuthority
@@ -10,6 +12,7 @@ from tests.support.tls.certificates import CertificateDirectory
 from tests.unit.server.test_side_paths import serving
 
 
+@pytest.mark.medium
 async def test_jobs_of_the_listeners_bring_their_findings_and_metrics(tmp_path: Path) -> None:
     certs = CertificateDirectory(tmp_path, CertificateAuthority.create("ca"))
     certs.issue("soon", "soon", days=20)

@@ -33,6 +33,7 @@ OPEN_STEPS = (
 """The steps of `Member.open`, in order."""
 
 
+@pytest.mark.medium
 async def test_failed_open_closes_all_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -56,6 +57,7 @@ async def test_failed_open_closes_all_files(
     assert open_files(tmp_path) == set()
 
 
+@pytest.mark.medium
 async def test_key_survives_a_restart_unless_its_file_is_corrupt(tmp_path: Path) -> None:
     keys = []
     for content in (None, None, b"", None, b"6b", b"\xff"):
@@ -66,6 +68,7 @@ async def test_key_survives_a_restart_unless_its_file_is_corrupt(tmp_path: Path)
     assert [keys.index(key) for key in keys] == [0, 0, 2, 2, 4, 5]
 
 
+@pytest.mark.medium
 async def test_force_new_cluster_applies_only_once(tmp_path: Path) -> None:
     """If the flag is left in a unit file, it must not remove the newer members at each restart."""
     force = "--force-new-cluster"
@@ -77,6 +80,7 @@ async def test_force_new_cluster_applies_only_once(tmp_path: Path) -> None:
             assert len(member.membership.members) == members
 
 
+@pytest.mark.medium
 async def test_wal_outside_wal_dir_is_reported_and_kept(tmp_path: Path) -> None:
     """`--wal-dir` is added, changed and removed."""
     data = tmp_path / "data"
@@ -99,6 +103,7 @@ async def test_wal_outside_wal_dir_is_reported_and_kept(tmp_path: Path) -> None:
         current_wal_dir = directory
 
 
+@pytest.mark.medium
 async def test_single_member_keeps_its_data_when_one_of_two_disks_is_lost(tmp_path: Path) -> None:
     log = tmp_path / "log"
     async with running(tmp_path / "data", f"--wal-dir={log}") as member:

@@ -171,6 +171,7 @@ def start_with_spent_flag(bed, size, forced=("m1",)):
     record_force(bed.members["m1"].directory)
 
 
+@pytest.mark.soak_except("2-forced1-0")
 @pytest.mark.medium
 @pytest.mark.parametrize(
     ("size", "forced", "delay_s"), [(2, ("m1",), 60), (2, ("m1", "m2"), 0), (3, ("m1", "m2"), 60)]
@@ -234,6 +235,7 @@ def test_voter_is_forced_again_once_the_operator_confirms(bed, size):
     assert len(bed.logged("forced a new cluster")) == 1
 
 
+@pytest.mark.soak_except("metrics")
 @pytest.mark.medium
 @pytest.mark.parametrize("flag", ["client", "client-http", "peer", "metrics"])
 def test_taken_port_ends_the_start_before_anything_has_changed(tmp_path, flag):

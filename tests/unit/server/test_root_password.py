@@ -60,6 +60,7 @@ def _is_protected_by(member: RunningMember, password: bytes) -> bool:
     return store.enabled and root is not None and bcrypt.checkpw(password, root.password)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("steps", [0, 1, 2, 3, 5])
 async def test_auth_is_enabled_from_any_earlier_state(
     tmp_path: Path, flag: str, steps: int
@@ -114,6 +115,7 @@ async def test_root_without_a_password_stays_so(tmp_path: Path, flag: str) -> No
         assert not root.password
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("alarm", [rpc.NOSPACE, rpc.CORRUPT])
 async def test_alarm_does_not_block_startup(
     tmp_path: Path, flag: str, alarm: rpc.AlarmType

@@ -97,6 +97,7 @@ def test_server_shutdown_steps_run_in_order(
     ]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("command", ["false", "/no/such/program"])
 async def test_failed_warm_up_is_logged_and_the_member_serves(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str
@@ -117,6 +118,7 @@ async def test_failed_warm_up_is_logged_and_the_member_serves(
             assert await served == 0
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("is_at_risk", [False, True])
 async def test_start_warns_about_tokens_only_with_auth_and_about_tls_only_beyond_loopback(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_at_risk: bool

@@ -205,6 +205,7 @@ async def settle(member: RunningMember, ports: Ports) -> None:
             await member.request(PutRequest(key=b"later"))
 
 
+@pytest.mark.soak_except("grpc")
 @pytest.mark.parametrize("is_json", [False, True], ids=["grpc", "json"])
 async def test_local_calls_keep_no_value_outside_the_budget(tmp_path: Path, is_json: bool) -> None:
     """Their client does not read, and the leader proclaims new values meanwhile."""
@@ -232,6 +233,7 @@ async def test_local_calls_keep_no_value_outside_the_budget(tmp_path: Path, is_j
             await settle(member, ports)
 
 
+@pytest.mark.soak_except("/v3electionpb.Election/Leader-False")
 @pytest.mark.parametrize(
     ("path", "is_json"),
     [

@@ -136,6 +136,7 @@ async def test_space_quota_raises_cleared_alarm_again_on_next_put(
         assert len(alarms) == 0
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("most", [50_000, 1 << 20])
 async def test_small_space_quota_is_enforced(tmp_path: Path, most: int) -> None:
     """With a 50 KB quota, etcd accepts 4 to 30 puts of 4 KB, depending on how quickly they
@@ -157,6 +158,7 @@ async def test_small_space_quota_is_enforced(tmp_path: Path, most: int) -> None:
         assert 0.5 * most < accepted * len(put.value) < 1.1 * most
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("filler", ["keys", "leases"])
 async def test_full_memory_raises_nospace_until_the_operator_deletes(
     tmp_path: Path, filler: str

@@ -93,6 +93,7 @@ MUTATING_KINDS = [*KEY_KINDS, *LEASE_KINDS, Kind.COMPACT, Kind.LEASE_EXPIRE]
 ROOT_KINDS = [Kind.COMPACT, Kind.ALARM, Kind.QUOTA_SET, Kind.QUOTA_DELETE, *ADMIN_KINDS]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("user", "alarms", "expected"),
     [

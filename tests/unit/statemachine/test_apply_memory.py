@@ -240,6 +240,7 @@ def test_long_transactions_of_an_entry_are_parsed_one_at_a_time(member: StateMac
         member.apply(*entry, is_awaited=False)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("in_transactions", [False, True])
 async def test_puts_that_keep_values_take_bounded_memory_and_reach_watchers(
     member: StateMachine, in_transactions: bool
@@ -283,6 +284,7 @@ def test_committed_transaction_beyond_the_work_limit_is_applied(member: StateMac
     assert not member.keyspace.key_count
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", LARGE_READS)
 @pytest.mark.interpreted
 def test_large_read_only_transaction_is_rejected(

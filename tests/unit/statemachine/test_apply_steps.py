@@ -50,6 +50,7 @@ def stored_rows(member: KeyspaceHarness) -> list[list[tuple[bytes, bytes]]]:
     return [list(scan(table, b"", None)) for table in member.keyspace.backend.by_name().values()]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", _DELETES)
 @pytest.mark.parametrize("key_count", [_SMALL_KEYS, _SMALL_KEYS + 1])
 def test_only_a_large_request_yields(tmp_path: Path, name: str, key_count: int) -> None:
@@ -57,6 +58,7 @@ def test_only_a_large_request_yields(tmp_path: Path, name: str, key_count: int) 
         assert bool(list(apply(member, _DELETES[name]))) == (key_count > _SMALL_KEYS)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", _DELETES)
 def test_large_request_is_prepared_in_several_steps(tmp_path: Path, name: str) -> None:
     """A single pause would only postpone it to the next batch."""
@@ -64,6 +66,7 @@ def test_large_request_is_prepared_in_several_steps(tmp_path: Path, name: str) -
         assert len(list(apply(member, _DELETES[name]))) > 1
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", _DELETES)
 @pytest.mark.parametrize("key_count", [_SMALL_KEYS, _SMALL_KEYS + 1])
 def test_replay_from_any_step_writes_the_same_rows(

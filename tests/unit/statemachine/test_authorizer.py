@@ -318,6 +318,7 @@ def new_authorizer(**ends: bytes) -> tuple[AuthStore, Lessor, Authorizer]:
     return store, lessor, Authorizer(store, lessor)
 
 
+@pytest.mark.medium
 @given(STEPS)
 def test_cached_lease_check_agrees_with_full_check(steps: list[tuple[str, str, bytes]]) -> None:
     """A permitted put may still fail. Meanwhile keys come and go, and permissions change."""

@@ -25,6 +25,7 @@ def authors_since(member: RunningMember, first: int) -> list[str]:
     return [author_of(state, each) for each in range(first, member.keyspace.revision + 1)]
 
 
+@pytest.mark.medium
 async def test_author_of_each_revision_is_recorded_while_auth_is_enabled(tmp_path: Path) -> None:
     async with running(tmp_path / "first") as member:
         users = AuthUsers(member)

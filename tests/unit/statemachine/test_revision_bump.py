@@ -90,6 +90,7 @@ async def test_restored_member_waits_until_its_clock_passes_the_snapshots_time(
         await member.stop()
 
 
+@pytest.mark.medium
 async def test_each_restore_of_a_snapshot_continues_above_the_earlier_ones(tmp_path: Path) -> None:
     seen = 3
     for data in [restore(tmp_path, "first"), restore(tmp_path, "second")]:
@@ -104,6 +105,7 @@ async def test_each_restore_of_a_snapshot_continues_above_the_earlier_ones(tmp_p
                 assert member.keyspace.revision == seen == start + 1
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("flags", "revision", "compacted"),
     [
@@ -120,6 +122,7 @@ async def test_restore_with_an_amount_adds_exactly_that(
         assert member.keyspace.compacted_revision == compacted
 
 
+@pytest.mark.soak_except("etcdutl-3.7.0-False")
 @pytest.mark.medium
 @pytest.mark.parametrize(
     ("program", "storage_version", "bumps"),
@@ -141,6 +144,7 @@ async def test_images_etcdutl_keeps_the_revision_only_for_a_snapshot_of_etcd(
         assert (member.keyspace.revision > 2) is bumps
 
 
+@pytest.mark.medium
 async def test_force_new_cluster_bumps_once_although_the_flag_stays(tmp_path: Path) -> None:
     async with running(tmp_path / "data") as member:
         await put(member)
@@ -153,6 +157,7 @@ async def test_force_new_cluster_bumps_once_although_the_flag_stays(tmp_path: Pa
         assert member.keyspace.revision == seen
 
 
+@pytest.mark.medium
 async def test_recovery_does_not_reuse_auth_revisions(tmp_path: Path) -> None:
     """A JWT has the auth revision of its login, and would otherwise outlive a new password."""
     async with running(tmp_path / "data") as member:
@@ -172,6 +177,7 @@ async def test_recovery_does_not_reuse_auth_revisions(tmp_path: Path) -> None:
     assert revisions[0] == revisions[1]
 
 
+@pytest.mark.medium
 async def test_restore_with_an_amount_does_not_reuse_auth_revisions(tmp_path: Path) -> None:
     users = {b"root": User(name=b"root").SerializeToString()}
     auth = {b"authRevision": (5).to_bytes(8)}
@@ -181,6 +187,7 @@ async def test_restore_with_an_amount_does_not_reuse_auth_revisions(tmp_path: Pa
             assert member.storage.applier.authorizer.store.revision == auth_revision
 
 
+@pytest.mark.medium
 async def test_force_new_cluster_bumps_a_restore_that_never_started(tmp_path: Path) -> None:
     async with running(restore(tmp_path, "data"), _FORCE) as member:
         assert 3 < member.keyspace.compacted_revision == member.keyspace.revision
@@ -191,6 +198,7 @@ async def test_force_new_cluster_bumps_a_restore_that_never_started(tmp_path: Pa
         assert member.keyspace.revision > seen
 
 
+@pytest.mark.medium
 async def test_force_new_cluster_adds_an_amount_and_then_needs_no_clock(tmp_path: Path) -> None:
     async with running(tmp_path / "data") as member:
         seen = await put(member)

@@ -145,6 +145,7 @@ def is_overwrite_applied(member: RunningMember) -> bool:
     return member.keyspace.revision > revision
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "barrier",
     [

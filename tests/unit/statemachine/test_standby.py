@@ -71,6 +71,7 @@ async def raise_fence(member: RunningMember, fence: int = FENCE) -> None:
     assert isinstance(await member.propose(RequestKind.ALARM, request), bytes)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "request_",
     [rpc.PutRequest(key=b"k"), rpc.LeaseGrantRequest(TTL=60), rpc.AuthRoleAddRequest(name="r")],
@@ -186,6 +187,7 @@ async def test_standby_cannot_be_fenced(tmp_path: Path) -> None:
         assert "cannot be fenced" in str(await member.propose(RequestKind.ALARM, request))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("event", "text"),
     [
@@ -296,6 +298,7 @@ def large_put(revision: int) -> Event:
     return event
 
 
+@pytest.mark.medium
 async def test_replicated_events_count_against_the_space_quota(tmp_path: Path) -> None:
     async with primary(tmp_path, QUOTA_FLAG) as member:
         standby = await seed(member)
@@ -304,6 +307,7 @@ async def test_replicated_events_count_against_the_space_quota(tmp_path: Path) -
         assert rpc.NOSPACE in member.applier.alarms
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("count", "is_too_large"), [(30, False), (48, True)])
 async def test_installed_keys_count_against_the_space_quota_but_their_staged_copy_does_not(
     tmp_path: Path, count: int, is_too_large: bool
@@ -384,6 +388,7 @@ async def test_deferred_check_only_extends_leases_from_before_the_promotion(tmp_
         assert {each.id: each.ttl for each in standby.applied.lessor} == {1: 200, 2: 300, 3: 100}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("before", "after", "changes", "is_kept"),
     [

@@ -82,6 +82,7 @@ def tables_after_crash(engine: Engine, target: Path) -> Backend:
     return Engine(target).tables
 
 
+@pytest.mark.medium
 def test_flush_persists_all_column_families(engine: Engine, tmp_path: Path) -> None:
     """A state table that is ahead of the other tables would lose writes.
 
@@ -106,6 +107,7 @@ def test_flush_without_errors_creates_no_checkpoint(
         engine.flush()
 
 
+@pytest.mark.medium
 def test_full_memtable_flushes_all_column_families(engine: Engine, tmp_path: Path) -> None:
     for number in range(BATCHES_PER_AUTO_FLUSH):
         write_batch(engine.tables, number)
@@ -301,6 +303,7 @@ def test_defragmentation_skips_files_without_deleted_rows(engine: Engine) -> Non
     assert sum(file.exists() for file in files) >= 2, "those of latest and events"
 
 
+@pytest.mark.medium
 def test_scan_does_not_trigger_file_rewrites(engine: Engine) -> None:
     events = engine.tables.events
 
@@ -348,6 +351,7 @@ os._exit(0)
 """
 
 
+@pytest.mark.medium
 def test_failed_flush_raises_on_every_attempt(tmp_path: Path) -> None:
     """A flush that falsely succeeds would let the member delete WAL segments that it needs.
 
@@ -386,6 +390,7 @@ os._exit(0)
 """
 
 
+@pytest.mark.medium
 def test_defragmentation_on_full_disk_raises(tmp_path: Path) -> None:
     command = [sys.executable, "-c", FAILING_DEFRAGMENTATION, str(tmp_path)]
     assert "could not be defragmented" in subprocess.check_output(command, text=True, timeout=60)
@@ -413,6 +418,7 @@ os._exit(0)
 """
 
 
+@pytest.mark.medium
 def test_close_flushes_all_column_families_or_none(tmp_path: Path) -> None:
     """Otherwise the applied index in the state table would be ahead of the other tables.
 
@@ -456,6 +462,7 @@ def test_size_includes_a_flush_that_ends_while_it_is_measured(
     assert size(engine) >= len(value)
 
 
+@pytest.mark.medium
 def test_defragmentation_and_the_next_write_report_a_failed_read(engine: Engine) -> None:
     """The call `compact_range` itself returns normally."""
     for _ in range(2):

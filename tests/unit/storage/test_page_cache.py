@@ -26,6 +26,7 @@ def test_sst_files_are_read_up_to_the_limit(
     assert mebibytes_read() - before == pytest.approx(expected_mib, abs=1)
 
 
+@pytest.mark.medium
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_worker_reads_only_a_large_database(tmp_path: Path) -> None:
     (tmp_path / "000001.sst").write_bytes(bytes(32 << 20))

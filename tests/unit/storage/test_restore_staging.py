@@ -41,6 +41,7 @@ def killed(tmp_path: Path, backup: Path) -> Path:
     return root
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("wal", ["", "volume/wal", "volume/member/wal"])
 async def test_restore_writes_only_inside_the_volume(
     tmp_path: Path, backup: Path, wal: str
@@ -61,6 +62,7 @@ async def test_restore_writes_only_inside_the_volume(
         assert member.keyspace.get(b"k")
 
 
+@pytest.mark.medium
 async def test_killed_restore_is_not_served_and_can_be_repeated(killed: Path, backup: Path) -> None:
     data = killed / "data"
     wal = killed / "wal"
@@ -84,6 +86,7 @@ async def test_empty_directory_is_not_taken_for_a_killed_restore(tmp_path: Path)
         assert member.keyspace.key_count == 0
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("sign", ["entry", "other ID", "no killed restore"])
 def test_restore_never_deletes_the_wal_of_a_member(killed: Path, backup: Path, sign: str) -> None:
     data = killed / "data"

@@ -61,6 +61,7 @@ def salvaged(reader: SalvageReader) -> str:
     )
 
 
+@pytest.mark.medium
 def test_salvage_reads_what_rocksdb_wrote(tmp_path: Path) -> None:
     engine = Engine(tmp_path)
     family = engine.tables.latest_family

@@ -64,7 +64,7 @@ def test_manifest_lists_the_same_files_as_rocksdb(checkpoint: Path) -> None:
     assert {(file.name, file.level, file.size) for file in live_files(checkpoint)} == expected
 
 
-@pytest.mark.medium
+@pytest.mark.soak
 def test_verification_detects_a_flip_anywhere(checkpoint: Path) -> None:
     tables = [checkpoint / file.name for file in live_files(checkpoint)]
     names: set[bytes] = set()
@@ -93,6 +93,7 @@ def test_verification_detects_truncated_and_missing_files(checkpoint: Path) -> N
         verify_database(checkpoint)
 
 
+@pytest.mark.medium
 def test_verification_accepts_a_manifest_copied_during_a_write(checkpoint: Path) -> None:
     manifest = _manifest(checkpoint)
     contents = manifest.read_bytes()
@@ -109,6 +110,7 @@ def test_verification_is_cancelled_by_an_error_of_the_pacing_callback(checkpoint
         verify_database(checkpoint, cancel)
 
 
+@pytest.mark.medium
 def test_backup_of_corrupt_data_fails_or_is_unchanged(checkpoint: Path) -> None:
     def backup() -> bytes:
         file = BytesIO()

@@ -252,6 +252,7 @@ def test_wal_drops_torn_frame_whose_payload_looks_like_a_frame(tmp_path: Path) -
     check_torn_tail_recovery(tmp_path, [Entry(1, 1, b"kept")])
 
 
+@pytest.mark.medium
 def test_wal_fails_to_open_after_any_bit_flip(tmp_path: Path) -> None:
     """This includes the last frame, because it may have been acknowledged."""
     origin = tmp_path / "origin"
@@ -457,6 +458,7 @@ def test_reconcile_resets_wal_only_if_it_does_not_match_the_snapshot(tmp_path: P
         log.close()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", range(10))
 def test_read_committed_returns_current_entries_and_no_replaced_ones(
     tmp_path: Path, seed: int

@@ -33,6 +33,7 @@ def assert_end_is_lost(directory):
     check_continuity(directory, None)  # as for --force-new-cluster
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("is_zeroed", [False, True], ids=["cut", "zeroed"])
 def test_wal_that_lost_any_part_of_its_end_is_corrupt(tmp_path, is_zeroed):
     segment = write_wal(tmp_path, 4)

@@ -51,6 +51,7 @@ def lose_sectors(data: bytes, start: int, rng: Random) -> bytes:
     return bytes(torn[: max(start, rng.choice(sectors))])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("start", [700, *range(1002, 1026)])
 def test_repeated_torn_writes_at_one_offset_are_dropped(tmp_path: Path, start: int) -> None:
     """A crash during recovery only zeroes or cuts more sectors, so it leaves such a file too."""

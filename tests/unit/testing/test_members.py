@@ -67,6 +67,7 @@ def test_forked_member_starts_with_little_cpu_time() -> None:
         assert ticks / os.sysconf("SC_CLK_TCK") < 0.3
 
 
+@pytest.mark.medium
 def test_stopped_member_keeps_its_port_reserved() -> None:
     with testing.server() as member:
         member.stop()
@@ -104,6 +105,7 @@ def test_member_is_killed_when_its_start_times_out(tmp_path: Path) -> None:
         member.close()
 
 
+@pytest.mark.medium
 def test_killed_cluster_can_be_started_one_member_at_a_time() -> None:
     with testing.cluster() as cluster:
         first, second, third = cluster.members
@@ -145,6 +147,7 @@ def test_reset_deletes_keys_and_leases_without_a_restart(shared_member: Member) 
     assert shared_member.pid == pid
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "calls",
     [

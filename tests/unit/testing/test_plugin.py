@@ -89,7 +89,7 @@ def test_fixtures_behave_as_documented(pytester: pytest.Pytester) -> None:
     run(pytester, "", "--strict-markers").assert_outcomes(passed=9)
 
 
-@pytest.mark.medium
+@pytest.mark.soak
 def test_failure_report_shows_the_members_log(
     pytester: pytest.Pytester,
 ) -> None:
@@ -115,6 +115,7 @@ def test_failure_report_shows_the_members_log(
     result.stdout.no_fnmatch_line("*ready to serve client requests*")
 
 
+@pytest.mark.medium
 def test_fork_server_exits_without_output(pytester: pytest.Pytester) -> None:
     """Both before and after the fork server has imported rusd."""
     for seconds in (0, 2):
@@ -154,6 +155,7 @@ def test_concurrent_sessions_do_not_interfere(pytester: pytest.Pytester) -> None
         assert session.returncode == 0, output.decode()
 
 
+@pytest.mark.medium
 def test_session_without_members_starts_no_fork_server(pytester: pytest.Pytester) -> None:
     tests = """
     def test_it():
@@ -166,7 +168,7 @@ def test_session_without_members_starts_no_fork_server(pytester: pytest.Pytester
     run(pytester, tests).assert_outcomes(passed=1)
 
 
-@pytest.mark.medium
+@pytest.mark.soak
 def test_fork_server_starts_after_collection(pytester: pytest.Pytester) -> None:
     tests = """
     def test_first():

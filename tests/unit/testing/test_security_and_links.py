@@ -11,6 +11,7 @@ FAILURE_TIMEOUT_S = 0.5
 """The timeout of a call that cannot succeed."""
 
 
+@pytest.mark.medium
 def test_member_with_tls_and_authentication_requires_both() -> None:
     with testing.server(tls=True, auth=True) as member, member.client(timeout=TIMEOUT_S) as db:
         db.put("a", "1")
@@ -55,7 +56,7 @@ def test_link_cuts_off_only_its_own_clients(rusd_shared_server: testing.Member) 
             link.client(auto_sync_interval=1)
 
 
-@pytest.mark.medium
+@pytest.mark.soak
 def test_isolated_leader_is_replaced_and_catches_up_after_healing() -> None:
     with testing.cluster(tls=True, auth=True, partitions=True) as cluster:
         old = cluster.leader()

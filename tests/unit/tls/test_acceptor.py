@@ -159,7 +159,7 @@ async def test_dialer_verifies_server_name_override(
             await dial.with_server_name("example.test").connect("localhost", listener.port, Echo())
 
 
-@pytest.mark.medium
+@pytest.mark.soak
 async def test_transport_reports_buffer_size_and_pauses_writer(
     certs: CertificateDirectory, logs: CapturedLog
 ) -> None:
@@ -246,6 +246,7 @@ def client_context(certs: CertificateDirectory, name: str = "") -> ssl.SSLContex
     return context
 
 
+@pytest.mark.medium
 async def test_acceptor_rejects_invalid_certificate_and_logs_reason(
     certs: CertificateDirectory, logs: CapturedLog
 ) -> None:
@@ -358,6 +359,7 @@ def test_queued_handshake_reads_one_piece_and_resumes_in_its_turn(
     run(check())
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("others", ["are silent", "stall after their hello"])
 @pytest.mark.parametrize("other_count", [9, 30])
 async def test_handshakes_that_wait_for_their_clients_do_not_delay_a_new_client(
@@ -387,6 +389,7 @@ async def test_handshakes_that_wait_for_their_clients_do_not_delay_a_new_client(
         writer.close()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("is_trickled", [False, True])
 async def test_accepts_pause_while_whole_messages_wait_for_cpu_time(
     certs: CertificateDirectory, logs: CapturedLog, is_trickled: bool
@@ -433,6 +436,7 @@ async def test_handshake_timeout_excludes_the_wait_of_a_whole_message_for_cpu_ti
             await until(lambda: not acceptor._pending_handshakes, "the client's own time runs out")
 
 
+@pytest.mark.medium
 async def test_fleet_on_a_slow_link_connects_without_an_aborted_handshake(
     certs: CertificateDirectory, logs: CapturedLog
 ) -> None:
@@ -523,6 +527,7 @@ async def test_acceptor_reloads_certificate_and_ca_for_new_handshakes(
         kept.transport.close()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 async def test_session_resumption_does_not_bypass_revocation_or_ca_change(
     certs: CertificateDirectory, logs: CapturedLog, version: ssl.TLSVersion
@@ -571,6 +576,7 @@ async def test_session_resumption_does_not_bypass_revocation_or_ca_change(
         assert await outcome(listener) == "refused"
 
 
+@pytest.mark.medium
 async def test_transport_reads_nothing_until_opened(
     certs: CertificateDirectory, logs: CapturedLog
 ) -> None:
@@ -730,6 +736,7 @@ async def test_blocking_socket_sees_close_abort_and_timeout(
         client.transport.abort()
 
 
+@pytest.mark.medium
 async def test_rejected_server_certificate_leaves_no_reference_cycles(
     certs: CertificateDirectory, logs: CapturedLog
 ) -> None:
@@ -780,6 +787,7 @@ class HalfOpen(Echo):
         return True
 
 
+@pytest.mark.medium
 async def test_tls_connection_keeps_no_buffer_after_a_large_message(
     certs: CertificateDirectory, logs: CapturedLog
 ) -> None:

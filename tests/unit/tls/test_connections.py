@@ -87,6 +87,7 @@ async def test_connection_stays_while_a_new_one_would_be_accepted(certs) -> None
     assert with_chain.events == direct.events == []
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("revoked", ["policy", "issuing", "leaf", "namesake", "unrelated"])
 async def test_list_covers_the_whole_chain_but_only_for_its_issuer(
     certs: CertificateDirectory, tmp_path: Path, revoked: str

@@ -43,6 +43,7 @@ def test_settings_that_openssl_rejects_raise_tls_error(certs: CertificateDirecto
         server_context(certs.peer_config())
 
 
+@pytest.mark.medium
 def test_intermediate_ca_is_a_trust_anchor_also_in_the_system_store(
     certs: CertificateDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -59,6 +59,7 @@ async def test_expiry_monitor_warns_daily_in_the_last_30_days(
     assert len(logs.entries("warn")) == 3 * 3
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("lifetime_days", "remaining_days", "period_days"),
     [(4, 4, 1), (4, 1.1, 1), (4, 0.9, 1), (365, 31, 30), (365, 29, 30)],

@@ -34,6 +34,7 @@ async def dial_as_tool(certs: CertificateDirectory, host: str, port: int) -> Non
         secured.sendall(b"secret")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("dial", [dial_as_peer, dial_as_tool])
 @pytest.mark.parametrize(
     ("names", "host", "is_valid"),

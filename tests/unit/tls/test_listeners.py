@@ -147,6 +147,7 @@ async def test_repeated_rejection_is_counted_instead_of_logged(
     assert logged == [("a", None), ("OSError", None), ("a", 2), ("a", None)]
 
 
+@pytest.mark.soak_except("--listen-metrics-urls=http://127.0.0.1:1-ignoring key and cert files")
 @pytest.mark.medium
 @pytest.mark.parametrize(
     ("flags", "warning"),

@@ -90,6 +90,7 @@ def test_corrupt_revocation_list_beside_a_good_one_is_an_error(tmp_path: Path) -
             read_crls(str(tmp_path / "crl"))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("key_format", [PrivateFormat.PKCS8, PrivateFormat.TraditionalOpenSSL])
 @pytest.mark.parametrize("label", [b"PRIVATE KEY", b"RSA PRIVATE KEY", b"EC PRIVATE KEY"])
 def test_key_pair_that_go_reads_is_served(certs, key_format, label) -> None:

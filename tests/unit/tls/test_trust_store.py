@@ -113,6 +113,7 @@ def test_removal_of_a_renewed_ca_takes_effect(
         connect(certs, verifier)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "constraint",
     [
@@ -167,6 +168,7 @@ def test_rejected_session_cannot_be_resumed(
             verifier.check_inbound(accepted)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("name", "is_valid"),
     [("m2.etcd", True), ("*.m2.etcd", True), ("*.etcd", False), ("m1.etcd.", False)],

@@ -77,6 +77,7 @@ def test_dns_name_does_not_match_ip_address(authority: CertificateAuthority) -> 
     assert not matches_host(certificate, "127.0.0.1")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("flags", "client", "error"),
     [

@@ -102,6 +102,7 @@ _FLOODS = {
 }
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("flood", _FLOODS)
 @in_virtual_time
 async def test_flood_stays_within_the_share_and_outside_the_budget(flood: str) -> None:
@@ -132,6 +133,7 @@ async def test_burst_of_uploads_waits_in_the_kernel_for_its_turn(protocol: str) 
     assert len(server.dispatcher.memory.connections) == open_count(clients) == 100
 
 
+@pytest.mark.medium
 @in_virtual_time
 async def test_burst_is_limited_within_one_event_loop_iteration() -> None:
     server, _ = new_server()

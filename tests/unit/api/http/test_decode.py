@@ -151,8 +151,8 @@ def test_json_decoder_reads_protobuf_json_output(request: RangeRequest, own_name
     assert decode_range(text) == request
 
 
+@pytest.mark.soak
 @given(st.text(max_size=40) | st.text('{}[],:"\\truefalsn0e.-x \n', max_size=40))
-@pytest.mark.medium
 def test_json_decoder_raises_only_bad_json_error(text: str) -> None:
     with suppress(BadJsonError):
         decode_first_request(RANGE, text.encode("utf-8", "surrogatepass"))

@@ -32,6 +32,7 @@ def to_json_chunks(descriptor: Any, message: bytes) -> list[bytes]:
     return list(iter(lambda: run_to_completion(chunks.read()), b""))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "message",
     [
@@ -51,6 +52,7 @@ def test_json_chunks_are_small_and_add_up(message: Any) -> None:
     assert max(map(len, chunks)) < 512 << 10
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("has_prev_kv", [False, True])
 @pytest.mark.parametrize(("count", "value_bytes"), [(1, 1_000_000), (100, 2000), (5000, 1)])
 def test_conversion_estimate_is_close_to_the_real_size(
@@ -96,6 +98,7 @@ def random_message(descriptor: Any, rng: random.Random, size_bytes: int) -> Any:
     return GetMessageClass(descriptor)(**values)
 
 
+@pytest.mark.medium
 def test_json_chunks_and_lines_agree_with_json_format() -> None:
     seed = random.randrange(2**32)
     print(f"seed {seed}")

@@ -258,6 +258,7 @@ async def test_large_responses_are_converted_in_order_and_let_other_work_run(
     assert len(failures) == 1
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("list_bytes", [100_000, 500_000])
 async def test_short_conversion_does_not_wait_for_other_clients_long_ones(
     monkeypatch: pytest.MonkeyPatch, list_bytes: int

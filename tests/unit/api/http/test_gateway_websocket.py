@@ -72,6 +72,7 @@ def test_websocket_message_may_end_one_request_and_begin_another(subject: Member
         assert client.read_json()["result"]["ID"] == "1002"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("earlier_requests", [0, 1])
 def test_websocket_does_not_reparse_an_unfinished_request(
     subject: Member, earlier_requests: int
@@ -86,6 +87,7 @@ def test_websocket_does_not_reparse_an_unfinished_request(
         assert client.read_json()["result"]["ID"] == "1001"
 
 
+@pytest.mark.medium
 def test_websocket_serves_a_burst_of_requests_in_order(subject: Member) -> None:
     with connect(subject, "/v3/lease/keepalive") as client:
         requests = [b'{"ID":%d}' % lease for lease in range(1000, 3000)]
@@ -133,6 +135,7 @@ def test_closing_a_websocket_cancels_its_waiting_lock(subject: Member) -> None:
         wait_for(lambda: lock_keys() == "1", TIMEOUT_S, "the waiter to leave")
 
 
+@pytest.mark.medium
 def test_websocket_takes_tokens_and_ends_at_shutdown(
     start_member: StartMember, subject_command: tuple[str, ...]
 ) -> None:

@@ -244,6 +244,7 @@ def test_stopping_follower_uploads_only_what_no_leader_will(bed: ArchiveTestbed)
     assert bed.segments()[-1].header.end.index == index
 
 
+@pytest.mark.soak_except("0.4")
 @pytest.mark.parametrize("delay_s", [0.05, 0.4, 1.5, 3])
 def test_members_that_stop_together_overwrite_nothing(bed: ArchiveTestbed, delay_s: float) -> None:
     async def stop(member: Member) -> None:

@@ -102,6 +102,7 @@ def sample(original_archive: SampleArchive, tmp_path: Path) -> SampleArchive:
     return copy
 
 
+@pytest.mark.soak_except("swapped")
 @pytest.mark.parametrize(
     ("tamper", "reason"),
     [

@@ -55,6 +55,7 @@ STEPS = st.tuples(
 )
 
 
+@pytest.mark.soak
 @example([(PUT_ALL_KEYS, ""), (BULK_DELETE_THEN_PUT, "")])
 @example([(PUT_ALL_KEYS, "flush"), (PutRequest(key=b"y"), ""), (BULK_DELETE_THEN_PUT, "")])
 @example([(PUT_ALL_KEYS, "flush"), (BULK_DELETE_THEN_PUT, "write"), (PUT_ALL_KEYS, "rollback")])

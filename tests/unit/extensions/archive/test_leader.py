@@ -55,6 +55,7 @@ async def fill_spool(member: RunningMember) -> None:
             await asyncio.sleep(0.01)
 
 
+@pytest.mark.soak_except("lost-manifest")
 @pytest.mark.parametrize(
     ("tamper", "pattern", "position"),
     [
@@ -192,6 +193,7 @@ async def test_full_spool_loses_no_change_that_is_still_in_the_tables(
     assert archive.restored_value(f"--at={during}") == b"during"
 
 
+@pytest.mark.soak_except("journal")
 @pytest.mark.parametrize("cause", ["compaction", "journal"])
 async def test_gap_is_followed_by_a_base_backup_and_is_never_restored(
     archive: ArchiveHarness, cause: str
@@ -247,6 +249,7 @@ async def test_clock_skew_is_reported_to_doctor(archive: ArchiveHarness) -> None
         assert "s ahead of the object store's" in findings_of(member)
 
 
+@pytest.mark.soak
 async def test_member_verifies_its_archive_before_a_base_backup(archive: ArchiveHarness) -> None:
     key = write_key_file(archive.root / "key")
     async with archive.run_member("data", "--archive-verify", key) as member:

@@ -306,6 +306,7 @@ def test_history_omits_what_two_restores_have_undone(built: TimelineBuilder) -> 
             get_keys(server, keys_at(3))
 
 
+@pytest.mark.soak
 def test_history_page_has_100_revisions_by_default_and_1000_at_most(
     built: TimelineBuilder, server: QueryServer
 ) -> None:

@@ -50,6 +50,7 @@ async def make_random_changes(member: RunningMember, rng: random.Random) -> None
     await member.request(rpc.PutRequest(key=b"last"))
 
 
+@pytest.mark.soak_except("whole")
 @pytest.mark.parametrize("segment_bytes", [32 << 20, 3000], ids=["whole", "partial"])
 async def test_restore_gives_each_revision_and_index(
     archive: ArchiveHarness, segment_bytes: int
@@ -199,6 +200,7 @@ async def test_restore_rejects_a_time_among_changes_without_timestamps(
     assert archive.restored_value(f"--at-index={later}") == b"undated"
 
 
+@pytest.mark.soak_except("both-behind")
 @pytest.mark.parametrize(
     ("member_error", "store_error"),
     [(-3600, 0), (3600, 0), (0, 3600), (-3600, -3600)],

@@ -47,6 +47,7 @@ async def test_retention_keeps_everything_that_the_recovery_window_needs(
     assert archive.restored_value() == b"newest"
 
 
+@pytest.mark.soak_except("only-base")
 @pytest.mark.parametrize(
     "flags",
     [
@@ -65,6 +66,7 @@ async def test_retention_deletes_no_history(archive: ArchiveHarness, flags: list
     assert archive.restored_value() == b"second"
 
 
+@pytest.mark.soak_except("store")
 @pytest.mark.parametrize(
     ("member_error", "store_error", "steady_s"),
     [(100 * DAY_S, 0, 700), (0, 100 * DAY_S, 700), (100 * DAY_S, 100 * DAY_S, 0)],

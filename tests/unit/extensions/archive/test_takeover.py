@@ -233,6 +233,7 @@ async def test_member_without_the_key_writes_nothing(archive: ArchiveHarness) ->
         assert archive.objects() == objects
 
 
+@pytest.mark.soak
 async def test_forged_name_does_not_hide_a_later_fork(archive: ArchiveHarness) -> None:
     """The new timeline supersedes the old one only up to its last authentic segment."""
     old = await original_and_copy(archive)

@@ -31,6 +31,7 @@ async def test_verify_reports_the_verified_revisions(archive: ArchiveHarness) ->
     assert "all objects are intact (not authenticated: no key)" in result.output
 
 
+@pytest.mark.soak_except("roles-True-leases, users or roles at")
 @pytest.mark.parametrize(
     ("part", "is_hashed", "reason"),
     [

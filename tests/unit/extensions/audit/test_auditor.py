@@ -30,6 +30,7 @@ def _put(key: bytes, lease: int = 0) -> dict[str, Any]:
     return {"request_put": {"key": key, "value": b"SECRET", "lease": lease}}
 
 
+@pytest.mark.medium
 async def test_every_registered_method_is_classified_and_audits_denials(tmp_path: Path) -> None:
     requests: dict[str, dict[str, Any]] = {
         "Watch": {"create_request": {"key": b"k"}},
@@ -49,6 +50,7 @@ async def test_every_registered_method_is_classified_and_audits_denials(tmp_path
         assert "SECRET" not in audited.path.read_text()
 
 
+@pytest.mark.medium
 async def test_every_audited_method_records_a_permitted_call(tmp_path: Path) -> None:
     requests: dict[str, dict[str, Any]] = {"Txn": {"success": [_put(b"k")]}, "Alarm": {"action": 2}}
     paths = [path for path in METHODS if RPCS[path].audit is Audit.ALL]
@@ -235,6 +237,7 @@ async def test_user_is_known_if_its_token_is_valid_only_at_admission(
         assert columns(await audited.new_lines(), "user outcome") == [("root", "ok")]
 
 
+@pytest.mark.medium
 async def test_logins_and_administration_reveal_no_secret(tmp_path: Path) -> None:
     async with audited_member(tmp_path) as audited:
         await audited.call("root", "/UserAdd", name="u", password="SECRET", hashedPassword="SECRET")
@@ -257,6 +260,7 @@ async def test_logins_and_administration_reveal_no_secret(tmp_path: Path) -> Non
     assert "SECRET" not in audited.path.read_text()
 
 
+@pytest.mark.medium
 async def test_hostile_keys_and_names_stay_within_their_field(tmp_path: Path) -> None:
     forged = '"}\n{"user":"x\\\u2028\x1b%41'
     keys = [forged.encode(), bytes(range(256)), b"\xff" * 1_000_000]

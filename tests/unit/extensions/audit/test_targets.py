@@ -4,6 +4,8 @@ import random
 from collections.abc import Iterator
 from typing import cast
 
+import pytest
+
 from rusd.auth.store import AuthStore
 from rusd.extensions.audit.targets import TargetFinder, revision_of, second_field_of
 from rusd.pb import rpc_pb2 as rpc
@@ -47,6 +49,7 @@ def applied_puts(request: rpc.TxnRequest, response: rpc.TxnResponse) -> Iterator
             yield operation.request_put
 
 
+@pytest.mark.medium
 def test_applied_writes_and_response_fields_agree_with_protobuf() -> None:
     seed = random.randrange(2**32)
     print(f"seed {seed}")

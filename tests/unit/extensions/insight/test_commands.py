@@ -168,6 +168,7 @@ def test_restore_deleted_keeps_later_changes(member: Member, client: CtlClient) 
     assert read_prefix(client, "/d/") == {"/d/a": ("1", 0), "/d/b": ("2", 0), "/d/c": ("1", 0)}
 
 
+@pytest.mark.medium
 def test_history_shows_users_when_auth_is_enabled(tmp_path: Path) -> None:
     with running_member(rusd_command(), tmp_path) as member:
         for args in (
@@ -207,6 +208,7 @@ def test_restore_needs_no_permission_for_the_leased_keys_of_others(tmp_path: Pat
         assert run_ctl(member, "--user", "me:secret", "get", "mine").output == "mine\n1\n"
 
 
+@pytest.mark.medium
 def test_restore_stops_if_a_key_changes_during_the_prompt(
     member: Member, client: CtlClient
 ) -> None:

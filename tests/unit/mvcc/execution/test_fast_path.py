@@ -219,6 +219,7 @@ class MessageMutator:
         return self.join(compare, write, self.random.choice((b"", read, read, read)))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", range(2))
 def test_parsers_accept_only_what_protobuf_parses_to_the_same_request(seed: int) -> None:
     mutator = MessageMutator(seed)
@@ -292,6 +293,7 @@ def apply_and_observe(harness: KeyspaceHarness, request: Any, *, is_fast: bool) 
     ]
 
 
+@pytest.mark.medium
 def test_fast_paths_apply_random_requests_as_the_general_path_does(tmp_path: Path) -> None:
     source = random.Random(0)
     results: list[object] = []

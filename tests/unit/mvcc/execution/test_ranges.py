@@ -209,6 +209,7 @@ def test_last_keys_are_read_without_a_scan_of_the_range(keyspace: Keyspace, limi
     assert len(list(read_range(keyspace, request))) <= limit + 1
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("max_small_keys", [2000, 0], ids=["at once", "in steps"])
 def test_oldest_and_newest_keys_are_those_of_the_general_sort(
     harness: KeyspaceHarness, max_small_keys: int

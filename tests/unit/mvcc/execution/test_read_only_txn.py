@@ -60,6 +60,7 @@ def test_nested_read_is_linearizable() -> None:
     assert not TxnPlan(txn(_LIST, txn(_LIST))).serializable
 
 
+@pytest.mark.medium
 @pytest.mark.usefixtures("always_pausing")
 @pytest.mark.parametrize("value_bytes", [1, 2000])
 def test_txn_ignores_writes_and_compactions_at_any_pause(tmp_path: Path, value_bytes: int) -> None:

@@ -17,6 +17,7 @@ from tests.support.mvcc.seeded_requests import SeededRequests
 from tests.support.prefix_quota_requests import put, txn
 
 
+@pytest.mark.medium
 def test_staged_view_matches_the_model_after_random_writes(harness: KeyspaceHarness) -> None:
     random = Random(0)
     model = KeyspaceModel(set(LEASES))
@@ -55,6 +56,8 @@ def test_staged_view_matches_the_model_after_random_writes(harness: KeyspaceHarn
         assert RangeResponse.FromString(run_to_completion(steps)) == expected.response_range
 
 
+@pytest.mark.medium
+@pytest.mark.soak_except("count-delete")
 @pytest.mark.interpreted
 @pytest.mark.parametrize("kind", ["put", "delete"])
 @pytest.mark.parametrize(

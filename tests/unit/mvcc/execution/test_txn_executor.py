@@ -44,6 +44,7 @@ def count_operations(counters: KeyspaceCounters, response: Any) -> None:
     counters.deletes += response.deleted if isinstance(response, DeleteRangeResponse) else 0
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("max_small_keys", "tick_s"), [(2000, 0.0), (0, 0.0), (0, 1.0), (3, 1.0)])
 def test_random_requests_give_the_responses_events_and_counts_of_the_model(
     harness: KeyspaceHarness, max_small_keys: int, tick_s: float

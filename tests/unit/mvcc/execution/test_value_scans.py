@@ -4,6 +4,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from rusd.api import errors
 from rusd.mvcc.execution.txn import TxnPlan
 from rusd.mvcc.execution.txn_executor import apply_txn
@@ -18,6 +20,7 @@ _COMPARE = rpc.Compare(key=b"a", range_end=b"b", target="VALUE", result="NOT_EQU
 _FILTER = rpc.RangeRequest(key=b"a", range_end=b"b", min_mod_revision=1000)
 
 
+@pytest.mark.medium
 async def test_compares_of_large_values_run_in_steps(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         await member.request_all(*_PUTS)
@@ -28,6 +31,7 @@ async def test_compares_of_large_values_run_in_steps(tmp_path: Path) -> None:
         assert (await member.request(request)).succeeded
 
 
+@pytest.mark.medium
 async def test_txn_that_scans_too_many_bytes_is_not_proposed(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         await member.request_all(*_PUTS)

@@ -35,6 +35,7 @@ print(len(list({read}(table, b"lease/", b"lease/" + bytes([255]) * 9{more}))))
 """
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("read", "more"), [(scan.__name__, ""), (scan_values.__name__, ", 30")])
 def test_first_scan_in_a_process_respects_its_upper_bound(
     tmp_path: Path, read: str, more: str
@@ -132,6 +133,7 @@ def table(tmp_path: Path) -> Iterator[Rdict]:
     table.close()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("read", READS.values(), ids=READS)
 def test_failed_read_raises_an_io_error_and_can_be_repeated(
     table: Rdict, tmp_path: Path, read: Callable[[Rdict], int]
@@ -185,6 +187,7 @@ def test_read_of_a_closed_database_is_not_corruption(
         read(table)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("read", READS.values(), ids=READS)
 def test_read_of_corrupt_block_raises_with_file_name(
     tmp_path: Path, read: Callable[[Rdict], int]

@@ -59,6 +59,7 @@ def test_tombstones_are_staged_in_steps_and_can_be_discarded(store: ModelledStor
     assert list(read_events(store.backend, 0, 4)) == store.events()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("key_bytes", "blocks"), [(2**20 - 1, 1), (2**20, 2), (2**21, 2)])
 def test_block_has_less_than_a_mebibyte_of_keys(
     store: ModelledStore, key_bytes: int, blocks: int

@@ -45,6 +45,7 @@ def test_lost_event_is_corruption_only_if_it_decides_a_key(store: ModelledStore)
         store.backend.events.put(position, row)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", range(4))
 def test_verifying_scan_matches_the_separate_checks_whichever_row_is_lost(
     store: ModelledStore, seed: int

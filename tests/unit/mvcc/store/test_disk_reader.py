@@ -95,6 +95,7 @@ async def test_disk_is_slow_for_a_while_after_repeated_delays(harness: KeyspaceH
     disk.stop()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", FETCHING_SCANS)
 def test_scan_waits_for_threads_on_a_slow_disk(harness: KeyspaceHarness, name: str) -> None:
     keyspace = harness.keyspace

@@ -44,6 +44,7 @@ def pair() -> Iterator[Pair]:
         yield harness, model
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "options",
     [

@@ -2,12 +2,15 @@
 
 from pathlib import Path
 
+import pytest
+
 from rusd.mvcc.store.events import read_key_bucket, read_records, record_key
 from rusd.mvcc.store.tombstone_blocks import read_handles
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
 from tests.support.inprocess_member import running
 
 
+@pytest.mark.medium
 async def test_key_bucket_has_puts_deletes_and_bulk_deletes(tmp_path: Path) -> None:
     async with running(tmp_path, "--max-txn-ops=6000") as member:
         puts = [PutRequest(key=b"%d" % n, value=bytes(n % 200)) for n in range(6000)]

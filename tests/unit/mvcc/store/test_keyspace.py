@@ -305,6 +305,7 @@ def test_keyspace_matches_model(script: list[Any], step_s: float, large: int) ->
         pair.check()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("put_keys", [b"a", b"d", b"e", b"z", b"bcdj"])
 def test_txn_that_deletes_its_own_puts_has_one_history_whether_large_or_small(
     put_keys: bytes,
@@ -341,6 +342,7 @@ def test_hash_ignores_staged_tombstones(tmp_path: Path) -> None:
     harness.close()
 
 
+@pytest.mark.medium
 def test_hash_differs_for_different_histories(tmp_path: Path) -> None:
     """That includes swapped values, and the order of puts within a transaction."""
 
@@ -505,9 +507,9 @@ def test_compare_with_unknown_target_counts_as_equal(tmp_path: Path) -> None:
     harness.close()
 
 
+@pytest.mark.soak
 @FEWER_EXAMPLES
 @given(st.lists(write_requests, min_size=10, max_size=40), st.data())
-@pytest.mark.medium
 def test_history_hash_is_independent_of_physical_compaction_timing(
     script: list[Any], data: st.DataObject
 ) -> None:
@@ -553,6 +555,7 @@ def reads_at_revision(request: Any) -> bool:
     )
 
 
+@pytest.mark.soak
 @settings(
     FEWER_EXAMPLES,
     suppress_health_check=[HealthCheck.filter_too_much, *FEWER_EXAMPLES.suppress_health_check],
@@ -563,7 +566,6 @@ def reads_at_revision(request: Any) -> bool:
     ),
     st.data(),
 )
-@pytest.mark.medium
 def test_key_hash_is_independent_of_compaction(script: list[Any], data: st.DataObject) -> None:
     """The hash covers only readable data, so two members agree even if one never compacts."""
     with (
@@ -593,6 +595,7 @@ def test_key_hash_is_independent_of_compaction(script: list[Any], data: st.DataO
         assert len(set(first.values())) == len(first)
 
 
+@pytest.mark.medium
 def test_value_cache_stays_bounded_with_tiny_values(tmp_path: Path) -> None:
     harness = open_harness(tmp_path, cache=1 << 18)
     keyspace = harness.keyspace

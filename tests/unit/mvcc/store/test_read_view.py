@@ -72,6 +72,7 @@ def test_views_are_isolated_from_later_writes_and_compactions(
             assert list(read) == expected
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", range(5))
 def test_keys_only_list_from_the_index_matches_the_scan_during_random_changes(
     store: ModelledStore, monkeypatch: pytest.MonkeyPatch, seed: int

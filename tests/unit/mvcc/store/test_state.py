@@ -118,6 +118,7 @@ class RandomWorkload:
         assert found == expected, request
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", range(4))
 def test_cached_reads_match_model(
     store: ModelledStore, monkeypatch: pytest.MonkeyPatch, seed: int

@@ -484,6 +484,7 @@ async def run_scenario(seed: int) -> None:
         await scenario.run(250)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", range(12))
 async def test_every_watcher_gets_its_events_once_and_in_order(
     monkeypatch: pytest.MonkeyPatch, seed: int
@@ -492,9 +493,9 @@ async def test_every_watcher_gets_its_events_once_and_in_order(
     await run_scenario(seed)
 
 
+@pytest.mark.soak
 @FEWER_EXAMPLES
 @given(st.integers(0, 1 << 32))
-@pytest.mark.medium
 def test_every_watcher_gets_its_events_with_fresh_seeds(seed: int) -> None:
     asyncio.run(run_scenario(seed))
 
@@ -615,6 +616,7 @@ async def test_long_catch_up_does_not_starve_other_watchers(tmp_path: Path) -> N
         await wait_until_synced(hub, long)
 
 
+@pytest.mark.medium
 async def test_resumed_watcher_passes_a_stream_with_many_newer_ones(tmp_path: Path) -> None:
     with closing(open_harness(tmp_path)) as harness:
         hub = WatchHub(harness.keyspace, TickingClock(1.0))
@@ -676,6 +678,7 @@ async def test_failed_broadcast_loses_no_events(tmp_path: Path) -> None:
             assert [[each[0] for each in seen] for seen in client.received.values()] == [[2, 3]]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("count", [MAX_SMALL_REQUEST_KEYS // 2, MAX_SMALL_REQUEST_KEYS * 3 // 2])
 async def test_large_delete_is_delivered_incrementally(tmp_path: Path, count: int) -> None:
     """A response may have a million events with `prev_kv`. Those of a bulk delete are not in
@@ -797,6 +800,7 @@ async def test_overlapping_watchers_never_make_a_write_deliver_to_all(
         assert [len(seen) for seen in heavy.received.values()] == [60] * 100
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("puts", [True, False], ids=["all events", "only deletes"])
 @pytest.mark.parametrize(
     ("range_counts", "synced_counts"),

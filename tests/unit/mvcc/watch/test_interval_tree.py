@@ -35,6 +35,7 @@ def ranges_containing(present: set[Range], key: bytes) -> list[Range]:
     return [each for each in present if each[0] <= key and (each[1] is None or key < each[1])]
 
 
+@pytest.mark.medium
 @given(st.lists(ranges, max_size=60), keys)
 def test_interval_tree_finds_exactly_the_containing_ranges(
     changes: list[Range], key: bytes

@@ -24,6 +24,7 @@ def readiness(member: ClusterMember) -> int:
     return int(exchange.respond.call_args.args[0].status)
 
 
+@pytest.mark.medium
 async def test_follower_is_unready_while_its_proposals_are_stuck(tmp_path: Path) -> None:
     async with inprocess_cluster(tmp_path) as cluster:
         links = cluster[2].consensus.links

@@ -12,6 +12,7 @@ from tests.support.node.snapshot.transferring import snapshot_pair
 from tests.support.storage.corruption import flip_bit, largest_file
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("table", [EVENTS_TABLE, LATEST_TABLE, STATE_COLUMN_FAMILY])
 async def test_corrupt_snapshot_is_rejected_and_its_files_are_not_reused(
     tmp_path: Path, table: str

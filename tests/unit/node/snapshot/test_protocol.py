@@ -65,6 +65,7 @@ def test_manifest_with_invalid_file_names_is_rejected(names: list[str]) -> None:
         )
 
 
+@pytest.mark.medium
 def test_largest_manifest_fits_frame_limit() -> None:
     files = [FileInfo(f"{10**19 + number}.sst", 1 << 60) for number in range(MAX_FILES)]
     offer = encode_manifest(SnapshotManifest(MESSAGE, files))

@@ -118,6 +118,7 @@ async def test_kept_files_are_verified_against_sender_checksums(tmp_path: Path) 
         shutil.rmtree(content.path)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "kind", [SnapshotFrame.OFFER, SnapshotFrame.PIECE, SnapshotFrame.CHECKSUMS]
 )

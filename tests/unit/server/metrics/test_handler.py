@@ -67,6 +67,7 @@ def test_special_characters_survive_the_format() -> None:
 _LABEL_VALUES = st.text('ab"\\\n', max_size=3)
 
 
+@pytest.mark.medium
 @given(st.dictionaries(st.tuples(_LABEL_VALUES, _LABEL_VALUES), st.floats(allow_nan=False)))
 def test_cached_labels_and_numbers_parse_to_the_reading(
     reading: dict[tuple[str, ...], float],

@@ -166,6 +166,7 @@ def test_incomplete_websocket_message_counts_as_buffered(
     assert peer.buffered_bytes() == 0
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("opcode", [Opcode.TEXT, Opcode.PING])
 def test_websocket_stops_reading_when_nothing_is_consumed(
     peer: Peer, client: WebSocketClient, opcode: Opcode

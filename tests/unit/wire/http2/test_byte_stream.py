@@ -31,6 +31,8 @@ TABLE_CHURN = {"deadline": 1, "many names": 0.5, "batches": 1}
 STABLE_TABLE = {"repetition": 1, "request ID": 1, "literals": 1, "literal request ID": 1}
 
 
+@pytest.mark.medium
+@pytest.mark.soak_except("few", "stable-table")
 @pytest.mark.parametrize(
     ("count", "only"),
     [
@@ -170,6 +172,7 @@ def test_corrupt_input_does_not_affect_other_connections(shared_server: RunningS
             healthy.assert_echo_works()
 
 
+@pytest.mark.medium
 @settings(max_examples=100, deadline=None)
 @given(junk=st.binary(max_size=300))
 def test_arbitrary_header_block_is_decoded_or_rejected(junk: bytes) -> None:

@@ -33,6 +33,7 @@ def test_grpcio_exchanges_messages_of_any_size(channel: grpc.Channel) -> None:
     assert list(stream(channel, "Bidi")(iter(bodies), timeout=TIMEOUT_S)) == bodies
 
 
+@pytest.mark.medium
 def test_grpcio_calls_complete_during_large_response(channel: grpc.Channel) -> None:
     large = unary(channel, "Large").future(b"80000000", timeout=TIMEOUT_S)
     beside = 0

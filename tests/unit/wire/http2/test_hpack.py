@@ -39,6 +39,7 @@ values = st.text(st.characters(codec="ascii"), max_size=200)
 blocks = st.lists(st.lists(st.tuples(names, values, st.booleans()), max_size=6), max_size=12)
 
 
+@pytest.mark.medium
 @settings(deadline=None)
 @given(blocks, st.booleans(), st.lists(st.sampled_from([0, 64, 200, 4096]), max_size=12))
 def test_decoder_agrees_with_hpack_library(
@@ -54,6 +55,7 @@ def test_decoder_agrees_with_hpack_library(
         assert decoded(ours, block) == [tuple(f) for f in theirs.decode(block, raw=True)]
 
 
+@pytest.mark.medium
 @settings(deadline=None, max_examples=300)
 @given(st.lists(st.binary(max_size=40), max_size=5))
 @example([b"\x40\1a\1b\xbe", b"\x3f\x03\xbe", b"\x3f\x02\xbe"])  # tables of 34 and 33 bytes
@@ -107,6 +109,7 @@ def test_invalid_field_is_rejected_each_time_that_it_is_indexed(field: tuple[str
         assert ours.decode(encoder.encode(CALL)).batch is BATCH
 
 
+@pytest.mark.medium
 def test_decoder_agrees_with_hpack_library_on_corrupt_blocks() -> None:
     """Unlike random bytes, these reach long integers, Huffman padding and evictions."""
     seed = random.randrange(2**32)
@@ -135,6 +138,7 @@ def test_decoder_agrees_with_hpack_library_on_corrupt_blocks() -> None:
             assert decoded(ours, bytes(block)) == expected
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("path", ["/a.B/C", "/unknown"], ids=["served", "rejected"])
 def test_header_cache_is_bounded_in_bytes(path: str) -> None:
     call = [(name, path if name == ":path" else value, True) for name, value in CALL]

@@ -2,6 +2,7 @@
 
 from urllib.parse import unquote
 
+import pytest
 from hpack import Decoder
 from hypothesis import example, given
 from hypothesis import strategies as st
@@ -10,6 +11,7 @@ from rusd.wire.grpc import Code, Status
 from rusd.wire.http2.responses import encode_trailers, percent_encode
 
 
+@pytest.mark.medium
 @given(st.text())
 @example("\x1f\x7f")
 @example("%41")
