@@ -40,7 +40,7 @@ cluster: $(INSTALLED)  ## start three members on this machine
 certs: $(INSTALLED)  ## create or renew TLS certificates in ./certs
 	@$(BIN)/python -m cluster.tls --out $(CERTS) $(CERTS_ARGS)
 
-# A path in PYTEST_ARGS also selects its slow tests, which need all development packages.
+# A path in PYTEST_ARGS also selects its slow and soak tests, which need all development packages.
 test: $(if $(PYTEST_ARGS),$(READY),$(TESTABLE))  ## run ruff and the quick tests
 	$(RUFF)
 	$(BIN)/pytest $(PYTEST_ARGS)
@@ -53,7 +53,7 @@ slow: $(READY)  ## run `make lint` and the slow tests
 
 # Tracing slows the members, so a test may time out. The report is printed even then.
 coverage: export COVERAGE_FILE := $(abspath $(VENV))/coverage/data
-# PYTEST_ARGS: these tests.
+# PYTEST_ARGS: these tests. "-m 'not slow'" adds the soak tests that need only PyPI.
 coverage: $(READY)  ## report the quick and medium tests' branch coverage
 	rm -rf $(VENV)/coverage && mkdir $(VENV)/coverage
 	$(BIN)/coverage run -m pytest -p tests.mutation.line_recorder $(or $(PYTEST_ARGS),-m 'not (slow or soak)'); status=$$?; \
