@@ -139,6 +139,7 @@ def assert_same_status(tools: SnapshotTools, backup: Path) -> dict[str, Any]:
     return ours
 
 
+@pytest.mark.soak
 def test_etcd_restores_rusd_snapshot(
     tmp_path: Path, tools: SnapshotTools, make_member: MakeMember
 ) -> None:
@@ -195,6 +196,7 @@ def test_etcd_snapshot_survives_round_trip_through_rusd(
     assert latest_hash_kv(again).hash == expected_hash
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("version", ["3.5", "3.7"])
 def test_second_migration_with_etcdutl_keeps_the_revisions(
     tmp_path: Path, version: str, request: pytest.FixtureRequest
@@ -222,6 +224,7 @@ def _has_settled_versions(member: Member) -> bool:
     return bool(versions["etcdcluster"] == versions.get("storage", expected) == expected)
 
 
+@pytest.mark.soak
 def test_restore_of_etcd_db_file_needs_skip_hash_check(
     tmp_path: Path, tools: SnapshotTools, make_member: MakeMember
 ) -> None:
@@ -245,6 +248,7 @@ def test_restore_of_etcd_db_file_needs_skip_hash_check(
     assert "not empty" in again.stderr
 
 
+@pytest.mark.soak
 @pytest.mark.extensions
 def test_init_takes_an_etcd_snapshot_and_etcdutl_reads_a_sealed_one(
     make_member: MakeMember, tools: SnapshotTools, tmp_path: Path
@@ -273,6 +277,7 @@ def test_init_takes_an_etcd_snapshot_and_etcdutl_reads_a_sealed_one(
     tools.etcdutl("snapshot", "restore", tmp_path / "sealed.db", f"--data-dir={tmp_path}/restored")
 
 
+@pytest.mark.soak
 @pytest.mark.extensions
 def test_role_root_can_be_granted_although_etcd_never_created_it(
     make_member: MakeMember, tools: SnapshotTools, tmp_path: Path

@@ -22,6 +22,7 @@ def busy_client() -> Path:
     return build_go_program("busy")
 
 
+@pytest.mark.soak_except("subject")
 @pytest.mark.parametrize("server", ["etcd", "subject"])
 def test_go_client_under_load_loses_nothing(
     server: str, busy_client: Path, start_member: StartMember, request: pytest.FixtureRequest

@@ -65,6 +65,7 @@ def npm_directory() -> Path:
     return directory
 
 
+@pytest.mark.soak_except("subject")
 def test_npm_client_works(server: Member, npm_directory: Path) -> None:
     """Keys, transactions, watches, leases and a lock with npm's etcd3."""
     run_command("node", HERE / "npm" / "etcd3.mjs", str(server.port), cwd=npm_directory)

@@ -385,6 +385,7 @@ def test_kv_commands_match_etcdctl(sessions: Sessions) -> None:
     assert_same_outcomes(sessions, KV_COMMANDS)
 
 
+@pytest.mark.soak
 def test_lease_commands_match_etcdctl(sessions: Sessions) -> None:
     assert_same_outcomes(sessions, LEASE_COMMANDS)
 
@@ -636,6 +637,7 @@ def test_remaining_commands_match_etcdctl_in_each_format(
         assert_same_outcomes(sides, REMAINING_COMMANDS)
 
 
+@pytest.mark.soak
 def test_alarms_and_downgrades_match_etcdctl_on_etcd(sessions: Sessions) -> None:
     """All clients use etcd 3.7, because rusd clears a false alarm, and has no downgrades."""
     etcd = sessions[1].member
@@ -655,16 +657,19 @@ def test_alarms_and_downgrades_match_etcdctl_on_etcd(sessions: Sessions) -> None
     assert not differences, differences
 
 
+@pytest.mark.soak
 def test_txn_command_matches_etcdctl(sessions: Sessions) -> None:
     """Covers comparisons, quoted requests and syntax errors."""
     assert_same_outcomes(sessions, TXN_COMMANDS)
 
 
+@pytest.mark.soak
 def test_auth_commands_match_etcdctl(sessions: Sessions) -> None:
     """Covers `auth`, `user` and `role`, including rejections once auth is enabled."""
     assert_same_outcomes(sessions, AUTH_COMMANDS)
 
 
+@pytest.mark.soak
 def test_usage_errors_of_long_running_commands_match_etcdctl(
     sessions: Sessions,
 ) -> None:
@@ -672,6 +677,7 @@ def test_usage_errors_of_long_running_commands_match_etcdctl(
     assert_same_outcomes(sessions, LONG_RUNNING_COMMANDS)
 
 
+@pytest.mark.soak_except("standby status")
 @pytest.mark.parametrize("command", ["standby status", "quota list"])
 def test_rusd_only_command_says_that_its_endpoint_is_etcd(reference: Member, command: str) -> None:
     arguments = (*command.split(), f"--endpoints={reference.endpoint}", *_TIMEOUT_FLAGS)

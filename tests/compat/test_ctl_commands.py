@@ -126,6 +126,7 @@ def test_watch_of_compacted_revision_fails_like_etcdctl(member: Member) -> None:
     )
 
 
+@pytest.mark.soak_except("15")
 @pytest.mark.parametrize("signal_number", [signal.SIGINT, signal.SIGTERM])
 def test_lock_is_held_until_signal(member: Member, signal_number: int) -> None:
     """A second process waits and then gets the lock. No key or lease is left behind."""
@@ -183,6 +184,7 @@ def test_listed_negative_lease_id_can_be_revoked(member: Member) -> None:
     assert run_ctl(member, "lease", "revoke", "--", listed).exit_code == 0
 
 
+@pytest.mark.soak_except("put few 1")
 @pytest.mark.parametrize("line", ["put few 1", "get few", "del few", "endpoint health"])
 def test_short_command_imports_only_what_it_needs(member: Member, line: str) -> None:
     """Imports dominate the run time. `python -X importtime` shows the cost of each."""
@@ -395,6 +397,7 @@ def test_make_mirror_copies_more_than_one_page(member: Member) -> None:
     assert len(copied) == len(keys)
 
 
+@pytest.mark.soak
 def test_insecure_skip_tls_verify_accepts_any_certificate(tmp_path: Path) -> None:
     """Without the flag, the member's self-signed certificate is rejected."""
     (port,) = free_ports(1)

@@ -235,6 +235,7 @@ def difference(sides: Sessions, script: str) -> str:
     return describe_difference(script, outcomes)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     "scripts",
     [
@@ -250,6 +251,7 @@ def test_scripts_do_the_same_as_with_etcdctl(sides: Sessions, scripts: Sequence[
     assert not differences, differences
 
 
+@pytest.mark.soak
 def test_commands_wait_for_a_member_as_etcdctl_does(sides: Sessions) -> None:
     with ThreadPoolExecutor(len(WAITING_SCRIPTS)) as threads:
         differences = "".join(threads.map(lambda each: difference(sides, each), WAITING_SCRIPTS))

@@ -64,6 +64,7 @@ async def discover_all(*configs: Config) -> list[Config]:
         )
 
 
+@pytest.mark.soak_except("rusd")
 @pytest.mark.timeout(900)  # the first run may have to build etcd
 @pytest.mark.parametrize("kind", ["etcd", "rusd"])
 def test_discovery_interoperates_with_etcd(

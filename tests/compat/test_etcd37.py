@@ -37,6 +37,7 @@ def assert_same_result(
     assert_same(*(response() for response in responses))
 
 
+@pytest.mark.soak
 def test_large_range_streams_match_etcd37(clients: list[Etcd37Client]) -> None:
     """The servers split their streams differently, but the merged responses are equal."""
     rng = random.Random(1)

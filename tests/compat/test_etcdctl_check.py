@@ -14,6 +14,7 @@ def etcdctl(programs: Path, member: Member, *arguments: str) -> str:
     return run_command(programs / "etcdctl", "--endpoints", member.endpoint, *arguments).stdout
 
 
+@pytest.mark.soak
 def test_etcdctl_check_datascale_passes(etcd_programs: Path, start_member: StartMember) -> None:
     member = start_member(rusd_command())
     output = etcdctl(etcd_programs, member, "check", "datascale", "--load", "s")

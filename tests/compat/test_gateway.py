@@ -512,6 +512,7 @@ def test_gateway_forwards_auth_tokens_like_etcd(
     )
 
 
+@pytest.mark.soak_except("1.1")
 @pytest.mark.parametrize("version", ["1.1", "2"])
 def test_gateway_over_tls_matches_etcd(
     version: str, tmp_path: Path, etcd_command: tuple[str, ...], subject_command: tuple[str, ...]

@@ -260,6 +260,7 @@ def test_metrics_url_may_be_plaintext_with_client_cert_auth(
     assert [response.status for response in responses[0][:3]] == [200, 200, 200]
 
 
+@pytest.mark.soak
 def test_health_of_learner_and_leaderless_member_matches_etcd(
     etcd_command: Sequence[str], subject_command: Sequence[str], tmp_path: Path
 ) -> None:

@@ -78,6 +78,7 @@ class Installation:
             shutil.copy(before / name, self._directory / name)
 
 
+@pytest.mark.soak
 def test_member_runs_no_code_of_a_version_installed_over_it(tmp_path: Path) -> None:
     installation = Installation(tmp_path / "installed")
     certificates = Certificates.generate(tmp_path / "certificates")

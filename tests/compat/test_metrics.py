@@ -295,6 +295,7 @@ def test_maintenance_operations_are_measured(member: Member) -> None:
     assert defragmented("etcd_disk_defrag_inflight") == 0
 
 
+@pytest.mark.soak
 def test_peer_metrics_in_three_member_cluster(tmp_path: Path, etcd_command: Sequence[str]) -> None:
     def wait_for_metric(member: Member, name: str, value: float) -> None:
         wait_for(lambda: scrape_member(member)(name) == value, TIMEOUT_S, f"{name} to be {value}")

@@ -117,6 +117,7 @@ def test_alerts_have_unique_name_severity_and_summary() -> None:
         assert rule["annotations"]["summary"]
 
 
+@pytest.mark.soak_except("check")
 @pytest.mark.parametrize(
     "arguments",
     [("check", "rules", "--lint=all", "--lint-fatal", RULES), ("test", "rules", RULES_TEST)],

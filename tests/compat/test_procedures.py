@@ -262,6 +262,15 @@ PROCEDURES: Final = {
 }
 
 
+@pytest.mark.soak_except(
+    "bootstrap-rusd",
+    "add a second member-rusd",
+    "add a learner and a voter, and promote-rusd",
+    "remove the leader-rusd",
+    "replace a machine-rusd",
+    "restart with an empty disk-rusd",
+    "restore elsewhere and move the member directory, etcdutl-rusd",
+)
 @pytest.mark.parametrize(
     ("name", "program"),
     [

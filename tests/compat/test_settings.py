@@ -241,6 +241,7 @@ def etcdctl(etcd37_command: Sequence[str]) -> Path:
     return Path(etcd37_command[0]).with_name("etcdctl")
 
 
+@pytest.mark.soak_except("empty values-file", "zero hash check time-variables")
 @pytest.mark.parametrize(("rule", "form", "has_route"), list(_cases()))
 def test_settings_mean_what_they_do_in_etcd(
     etcd37_command: Sequence[str],
@@ -264,6 +265,7 @@ def test_settings_mean_what_they_do_in_etcd(
         assert found == expected
 
 
+@pytest.mark.soak
 def test_single_member_restarts_with_another_address(etcdctl: Path, tmp_path: Path) -> None:
     def run(address: str, *command: str) -> str:
         with _started(rusd_command(), _RULES["wildcards"].settings, Form.FLAGS, tmp_path):

@@ -112,6 +112,7 @@ def test_shutdown_applies_exactly_the_acknowledged_puts(member: Member) -> None:
     assert all_keys(member) == keys_by_code["OK"]
 
 
+@pytest.mark.soak
 def test_leader_shutdown_loses_no_acknowledged_put(
     tmp_path: Path, subject_command: Sequence[str]
 ) -> None:

@@ -31,6 +31,7 @@ from tests.support.compat.steps import CallStep
 from tests.support.methods import UNARY_METHODS, WATCH_METHOD
 
 
+@pytest.mark.soak_except("kv-8-500", "auth-1-800")
 @pytest.mark.parametrize(
     ("kind", "seed", "steps"),
     [

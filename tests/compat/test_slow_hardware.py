@@ -112,6 +112,7 @@ def _join_and_fail_over(
             _wait_for_put(cluster.leader(_STEP_TIMEOUT_S))
 
 
+@pytest.mark.soak
 def test_join_and_failover_with_tls_over_slow_links(tmp_path: Path) -> None:
     _join_and_fail_over(rusd_command(), tmp_path, fsync_ms=0, round_trip_ms=600)
 

@@ -217,6 +217,7 @@ def test_auto_tls_generates_and_keeps_self_signed_certificate(
     assert probe.server_certificate() == generated
 
 
+@pytest.mark.soak_except("rusd-file")
 @pytest.mark.parametrize("source", ["environment", "file"])
 def test_tls_is_configurable_by_environment_and_config_file(
     source: str, command: Sequence[str], certificates: Certificates, tmp_path: Path

@@ -151,12 +151,14 @@ def deployment(cluster: Cluster, tmp_path: Path) -> Iterator[GuideFiles]:
         yield GuideFiles(cluster, tmp_path, stack)
 
 
+@pytest.mark.soak_except("uvicorn --")
 @pytest.mark.parametrize("command", ["gunicorn --preload", "gunicorn --worker-class", "uvicorn --"])
 def test_web_server_survives_a_failover(deployment: GuideFiles, command: str) -> None:
     deployment.run(command)
     deployment.check_failover(deployment.http_get)
 
 
+@pytest.mark.soak_except("nginx")
 @pytest.mark.parametrize("proxy", ["grpc-proxy", "nginx"])
 def test_application_behind_a_proxy_survives_a_failover(
     deployment: GuideFiles, etcd37_command: tuple[str, ...], proxy: str
@@ -181,6 +183,7 @@ def test_process_pool_survives_a_failover(deployment: GuideFiles) -> None:
     deployment.check_failover(request)
 
 
+@pytest.mark.soak
 def test_celery_worker_survives_a_soft_time_limit_and_a_failover(deployment: GuideFiles) -> None:
     celery = import_module("celery")
     queue = deployment.directory / "queue"

@@ -20,6 +20,7 @@ SAMPLE = (
 )
 
 
+@pytest.mark.soak
 @pytest.mark.timeout(900)
 def test_rusd_serves_where_etcd_does_and_rejects_what_it_rejects(
     etcd37_command: tuple[str, ...], tmp_path: Path

@@ -39,12 +39,14 @@ def explore(*arguments: str) -> None:
     assert "tried 0 " not in done.stdout
 
 
+@pytest.mark.soak_except("apply", "wal-rotation")
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_member_survives_a_sample_of_faults(scenario: str, pytestconfig: pytest.Config) -> None:
     for seed in pytestconfig.getoption("seed") or [1]:
         explore(scenario, f"--seed={seed}", "--sample=4")
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(("scenario", "points"), REGRESSIONS.values(), ids=REGRESSIONS)
 def test_member_survives_the_faults_of_past_bugs(scenario: str, points: str) -> None:
     explore(scenario, f"--only={points}")

@@ -24,6 +24,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         metafunc.parametrize("seed", metafunc.config.getoption("--seed") or (1, 2))
 
 
+@pytest.mark.soak
 def test_random_calls_cause_no_failure_or_divergence(seed: int) -> None:
     fuzz_seed(seed, _CALLS_PER_SEED)
 

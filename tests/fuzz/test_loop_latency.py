@@ -48,6 +48,7 @@ def slow_bursts(bursts: Bursts, measure: Callable[[list[bytes]], float]) -> dict
     return too_slow
 
 
+@pytest.mark.soak
 def test_burst_of_small_messages_does_not_stall_loop(tmp_path: Path) -> None:
     """The client is unauthenticated and reads nothing. New endpoints are covered automatically."""
     with measured_server(tmp_path / "member") as probe:
@@ -67,6 +68,7 @@ def test_large_message_does_not_stall_loop(tmp_path: Path, has_auth: bool) -> No
         assert not slow_bursts(bursts, probe.measure_chunks)
 
 
+@pytest.mark.soak
 @pytest.mark.extensions
 def test_top_with_many_watchers_does_not_stall_loop(tmp_path: Path) -> None:
     create = rpc.WatchRequest(create_request={"key": b"a", "range_end": b"b", "filters": ["NOPUT"]})
@@ -88,6 +90,7 @@ def test_top_with_many_watchers_does_not_stall_loop(tmp_path: Path) -> None:
         assert not slow_bursts(iter([("Top", [])]), measure)
 
 
+@pytest.mark.soak
 def test_many_connections_do_not_stall_loop(tmp_path: Path) -> None:
     """Each connection sends only a few calls, which wait for other members or open streams."""
     paths = (
@@ -104,6 +107,7 @@ def test_many_connections_do_not_stall_loop(tmp_path: Path) -> None:
         )
 
 
+@pytest.mark.soak
 def test_peer_bursts_do_not_stall_loop(tmp_path: Path) -> None:
     """Without peer certificates, any process can claim to be a member."""
     with measured_server(tmp_path / "member") as probe:

@@ -92,6 +92,7 @@ def _metric(member: Member, name: str) -> float:
     return float(re.findall(rf"^{name} (.*)$", member.get("/metrics").decode(), re.MULTILINE)[0])
 
 
+@pytest.mark.soak
 def test_random_floods_stay_within_the_memory(tmp_path: Path, seed: int) -> None:
     random = Random(seed)
     _check_floods(tmp_path, ([_random_flood(random) for _ in range(4)] for _ in range(3)))
@@ -110,6 +111,7 @@ _SHORT_RESPONSES: dict[str, Message] = {
 }
 
 
+@pytest.mark.soak
 @pytest.mark.slow
 @pytest.mark.parametrize("name", _SHORT_RESPONSES)
 def test_reads_that_hold_more_than_they_return_stay_within_the_memory(
@@ -126,6 +128,7 @@ def test_scans_of_all_keys_stay_within_the_memory(tmp_path: Path) -> None:
     _check_floods(tmp_path, [[Flood("/rusd.Insight/Usage", [scan], connections=20, depth=200)]])
 
 
+@pytest.mark.soak
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "flood",

@@ -284,6 +284,7 @@ def results_file(
     return file
 
 
+@pytest.mark.soak
 def test_update_replaces_only_its_rows_and_says_so(results_file: Path) -> None:
     rounds = {name: {"rusd": [1.0]} for name in ("quota-100", "quota-600")}
     results = BenchmarkResults(rounds, {name: {"etcd": ["exited"]} for name in rounds})
@@ -300,6 +301,7 @@ def test_update_replaces_only_its_rows_and_says_so(results_file: Path) -> None:
     assert re.search(r"\n2\. Measured .* at commit .*\.", page)
 
 
+@pytest.mark.soak
 @pytest.mark.usefixtures("etcd37_command")
 @pytest.mark.parametrize("section", SECTIONS)
 @pytest.mark.parametrize(("failing", "status"), [("etcd", 0), ("rusd", 1)])
@@ -323,6 +325,7 @@ def test_section_fails_only_if_rusd_fails_and_its_row_says_which_did(
     assert [heading.strip() for heading, cell in columns if "failed" in cell] == [failing]
 
 
+@pytest.mark.soak_except("standby-1")
 @pytest.mark.usefixtures("etcd37_command")
 @pytest.mark.parametrize(("failing", "status"), [("source", 0), ("standby", 1)])
 def test_failure_of_etcds_standby_counts_as_rusds(
@@ -353,6 +356,7 @@ def broken_etcd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(module, "_ROOT", tmp_path)
 
 
+@pytest.mark.soak
 @pytest.mark.usefixtures("broken_etcd")
 def test_isolation_fails_only_if_rusd_fails(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -377,6 +381,7 @@ def test_shapes_fail_only_if_rusd_fails(
         shapes.main(["--sizes=100", "--only=Put"])
 
 
+@pytest.mark.soak
 @pytest.mark.usefixtures("broken_etcd")
 def test_archive_restore_fails_only_if_rusd_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -501,6 +506,7 @@ def test_isolation_results_replace_the_earlier_ones(tmp_path: Path) -> None:
     assert "etcd out of memory" in (tmp_path / "pictures/overload.svg").read_text()
 
 
+@pytest.mark.soak
 def test_shapes_are_compared_with_etcd_on_each_data_set(etcd37_command: tuple[str, ...]) -> None:
     costs = list(shapes.measure(etcd37_command, 100, "Range queue/ first created, *"))
     assert len(costs) == 9

@@ -46,6 +46,7 @@ def read_counts(file: Path) -> Counter[str]:
     return counts
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("load", ["mix", "keep-alive"])
 def test_no_interpreted_function_runs_per_request(cluster: Cluster, load: str) -> None:
     command = load_command(cluster, f"-load={load}", f"-rate={RATE}", "-duration=3s")

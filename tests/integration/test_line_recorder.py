@@ -11,6 +11,7 @@ from coverage import CoverageData
 from tests.mutation.operators import ROOT
 
 
+@pytest.mark.soak
 @pytest.mark.slow
 def test_lines_of_other_processes_count_for_the_test_that_started_them(tmp_path: Path) -> None:
     (tmp_path / "test_subject.py").write_text(

@@ -45,6 +45,7 @@ def _go() -> None:
     require_program("go", "see https://go.dev/doc/install")
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("seed", [1, 4, 5, 9, 10, 13, 16, 17, 18, 27])
 def test_rusd_serves_what_etcd_serves(seed: int, etcd37_command: tuple[str, ...]) -> None:
     workload = draw_workload(seed, _MEMORY_BYTES, effort=0.3)
@@ -68,6 +69,7 @@ def test_rusd_serves_what_etcd_serves(seed: int, etcd37_command: tuple[str, ...]
     assert verdict is not Verdict.FAILED
 
 
+@pytest.mark.soak_except("grpc")
 @pytest.mark.parametrize("protocol", ["grpc", "json", JSON_OVER_HTTP2])
 def test_load_test_fails_a_server_with_a_lower_limit(
     protocol: str, etcd37_command: tuple[str, ...]
@@ -81,6 +83,7 @@ def test_load_test_fails_a_server_with_a_lower_limit(
     assert judge(lambda: limited, lambda: control, _MEMORY_BYTES) is Verdict.FAILED
 
 
+@pytest.mark.soak_except("vanish-json")
 @pytest.mark.parametrize(
     ("kind", "protocol"), [*zip(FAILURE_KINDS, PROTOCOLS, strict=True), ("freeze", JSON_OVER_HTTP2)]
 )

@@ -14,6 +14,7 @@ from tests.sim.safety import serves
 from tests.sim.testbed import DiskImage
 
 
+@pytest.mark.soak
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_resolution_converges_despite_crashes_and_partitions(seed: int) -> None:

@@ -6,6 +6,7 @@ from tests.sim.restores import SIMULATION
 from tests.sim.runner import find_violation
 
 
+@pytest.mark.soak_except("clocks")
 @pytest.mark.slow
 @pytest.mark.parametrize("scenario", SIMULATION.scenarios)
 def test_restores_are_exact_or_fail(scenario: str) -> None:

@@ -66,6 +66,7 @@ def test_disk_matrix_has_every_combination_and_order() -> None:
     assert len(set(CASES)) == EXHAUSTIVE_CASE_COUNT == 4 * 7**3
 
 
+@pytest.mark.soak_except("2", "5")
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_random_disasters_hold_the_safety_invariants(seed: int) -> None:

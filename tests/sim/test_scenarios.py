@@ -10,6 +10,12 @@ from tests.sim.scenarios import REQUIRED_EVENTS, SCENARIOS
 _MAX_SEEDS = 10
 
 
+@pytest.mark.soak_except(
+    "power-loss-during-fsync",
+    "member-replaced-during-upgrade",
+    "space-quota-exceeded",
+    "all-features",
+)
 @pytest.mark.slow
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_scenario_violates_no_invariant(scenario: str) -> None:

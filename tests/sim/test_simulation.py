@@ -45,6 +45,7 @@ _REQUIRED_EVENTS = (
 )
 
 
+@pytest.mark.soak
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_cluster_invariants_hold_under_random_faults(
@@ -135,6 +136,7 @@ def _run_simulator(*arguments: str, hash_seed: str = "0") -> "subprocess.Complet
     )
 
 
+@pytest.mark.soak
 @pytest.mark.slow
 def test_seed_is_deterministic_across_hash_seeds() -> None:
     one, other = (_run_simulator("--seed", "14", hash_seed=each).stdout for each in "12")
@@ -143,6 +145,7 @@ def test_seed_is_deterministic_across_hash_seeds() -> None:
     assert f"digest {digest}" in other
 
 
+@pytest.mark.soak
 @pytest.mark.slow
 @pytest.mark.interpreted
 def test_failure_report_includes_working_replay_command() -> None:

@@ -18,6 +18,7 @@ class SlowDiskCluster(SimulatedCluster):
         super()._stall_disk(slow_member, min(seconds, 10.0))
 
 
+@pytest.mark.soak
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_one_stalled_disk_does_not_affect_clients(seed: int) -> None:

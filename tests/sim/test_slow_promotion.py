@@ -67,6 +67,7 @@ def _slow_down(run: PromotionRun, fsync_s: float, round_trip_s: float) -> None:
             run.network.gray_faults[name, other] = GrayFault(delay_s=round_trip_s / 2)
 
 
+@pytest.mark.soak
 @pytest.mark.slow
 @pytest.mark.parametrize(("fsync_s", "round_trip_s"), [(1.0, 0.0), (0.001, 0.6), (1.0, 0.6)])
 def test_promotion_finishes_on_slow_disks_and_links(fsync_s: float, round_trip_s: float) -> None:

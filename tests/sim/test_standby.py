@@ -8,6 +8,7 @@ from tests.sim.standby import SIMULATION
 _MAX_SEEDS = 100
 
 
+@pytest.mark.soak_except("permissions")
 @pytest.mark.slow
 @pytest.mark.parametrize("scenario", SIMULATION.scenarios)
 def test_switchover_keeps_one_primary_and_all_writes(scenario: str) -> None:

@@ -18,6 +18,7 @@ def release() -> Iterator[StatefulSetRun]:
         yield run
 
 
+@pytest.mark.soak
 @pytest.mark.slow
 def test_scaling_on_retained_volumes_keeps_every_write(release: StatefulSetRun) -> None:
     release.install(1)
@@ -125,6 +126,7 @@ def test_member_keeps_its_data_if_a_forced_cluster_has_added_its_peer_urls(
     assert release.counts["quarantines"] == 0
 
 
+@pytest.mark.soak
 @pytest.mark.slow
 def test_rollback_from_two_members_to_five_takes_two_steps(release: StatefulSetRun) -> None:
     release.install(5)

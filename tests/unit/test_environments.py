@@ -41,6 +41,7 @@ def test_unsupported_python_creates_nothing_and_prints_the_remedy(
     assert not (tmp_path / "env").exists()
 
 
+@pytest.mark.soak
 @pytest.mark.slow
 @pytest.mark.parametrize("is_environment", [True, False])
 def test_other_python_is_found_and_only_an_environment_is_emptied(
@@ -61,6 +62,7 @@ def test_other_python_is_found_and_only_an_environment_is_emptied(
     assert (directory / "old").exists() != is_environment
 
 
+@pytest.mark.soak
 @pytest.mark.slow
 def test_moved_or_copied_environment_is_rejected_and_a_linked_one_is_not(tmp_path: Path) -> None:
     original = tmp_path / "with space"
@@ -101,6 +103,7 @@ def publish_python(mirror: Path) -> dict[str, object]:
     }
 
 
+@pytest.mark.soak
 @pytest.mark.slow
 @pytest.mark.parametrize("is_intact", [True, False])
 def test_python_is_downloaded_into_the_checkout_only_if_its_checksum_matches(

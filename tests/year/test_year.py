@@ -42,6 +42,7 @@ def test_simulated_year_detects_mutation(mutation):
     pytest.fail(f"not detected in {_MAX_SEEDS} seeds")
 
 
+@pytest.mark.soak
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_short_year_on_real_processes_matches_the_model(tmp_path):

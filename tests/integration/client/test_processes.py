@@ -58,6 +58,7 @@ def run(member: Member, namespace: str, tmp_path: Path) -> RunProgram:
     return run_program
 
 
+@pytest.mark.soak_except("rusd-threads")
 @pytest.mark.parametrize("first", ["", _GEVENT], ids=["threads", "gevent"])
 def test_child_reconnects_and_leaves_the_objects_of_its_parent_alone(
     run: RunProgram, first: str

@@ -118,6 +118,7 @@ async def bytes_per_participant(member, recipe, count):
         return (sent() - before) / count
 
 
+@pytest.mark.soak_except("readers_behind_a_writer")
 @pytest.mark.medium
 @pytest.mark.parametrize("recipe", RECIPES)
 def test_traffic_of_a_participant_does_not_grow_with_their_number(

@@ -13,6 +13,7 @@ from tests.support.members import running_member
 from tests.support.proxy import FaultProxy
 
 
+@pytest.mark.soak_except("rusd-overtaken")
 @pytest.mark.parametrize(
     ("connect", "new_writes"),
     [("sync", 1), ("async", 12)],

@@ -48,6 +48,7 @@ def forge_root(directory: Path, *, is_recorded: bool = False) -> Path:
     return directory / "forged"
 
 
+@pytest.mark.soak
 def test_removed_machine_opens_no_member_and_spreads_nothing(tmp_path: Path) -> None:
     with machines(tmp_path, 3) as (m1, m2, m3):
         m1.init("--name=m1")
@@ -81,6 +82,7 @@ def test_removed_machine_opens_no_member_and_spreads_nothing(tmp_path: Path) -> 
         assert not admits(m3, disk / "root")
 
 
+@pytest.mark.soak
 def test_member_heals_after_all_machines_that_it_knew_were_replaced(tmp_path: Path) -> None:
     with machines(tmp_path, 3) as (m1, m2, m3):
         m1.init("--name=m1")
@@ -94,6 +96,7 @@ def test_member_heals_after_all_machines_that_it_knew_were_replaced(tmp_path: Pa
         assert not admits(m2, m1.pki / "root")
 
 
+@pytest.mark.soak
 def test_forced_new_cluster_admits_none_of_the_machines_left_behind(tmp_path: Path) -> None:
     with machines(tmp_path, 2) as (m1, m2):
         m1.init("--name=m1")
@@ -109,6 +112,7 @@ def test_forced_new_cluster_admits_none_of_the_machines_left_behind(tmp_path: Pa
         assert re.search(r"peer port of m2 .* no member", m1.rusd("cert", "list"))
 
 
+@pytest.mark.soak
 def test_machine_that_a_restore_has_left_out_stays_out_beside_a_new_learner(tmp_path: Path) -> None:
     with machines(tmp_path, 3) as (m1, m2, new):
         m1.init("--name=m1")

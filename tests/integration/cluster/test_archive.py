@@ -86,6 +86,7 @@ def restore_member(variables: dict[str, str], directory: Path, *flags: str) -> M
     return member
 
 
+@pytest.mark.soak
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     "program", ["minio", pytest.param("weed", marks=pytest.mark.soak)], ids=["minio", "seaweedfs"]
@@ -157,6 +158,7 @@ def test_archive_restores_the_cluster_after_all_disks_are_lost(
                     assert {kv.key: kv.value for kv in response.kvs} == load.keyspace_at[revision]
 
 
+@pytest.mark.soak
 def test_archive_works_over_a_slow_and_unreliable_link(tmp_path: Path) -> None:
     """Every kind of request fails a few times, in the member and in the restore."""
     seen: Counter[tuple[str, bool]] = Counter()

@@ -62,6 +62,7 @@ def metric(member: Member, name: str) -> float:
     return next(float(line.split()[1]) for line in lines if line.startswith(f"{name} "))
 
 
+@pytest.mark.soak
 def test_member_without_flags_inherits_the_archive_and_yields_without_the_key(
     tmp_path: Path,
 ) -> None:
@@ -99,6 +100,7 @@ def test_member_without_flags_inherits_the_archive_and_yields_without_the_key(
     assert restored_keys(url, tmp_path / "backup", key) == {b"first", b"second", b"third"}
 
 
+@pytest.mark.soak_except("1")
 @pytest.mark.parametrize("size", [1, 3])
 def test_sigterm_to_all_members_archives_the_last_write_or_logs_a_warning(
     tmp_path: Path, size: int

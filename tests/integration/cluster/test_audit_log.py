@@ -91,6 +91,7 @@ def test_standby_audits_forwarded_writes_with_the_original_user(lab: Lab) -> Non
     ]
 
 
+@pytest.mark.soak_except("--audit-log-prefixes=a-requires --audit-log")
 @pytest.mark.parametrize(
     ("flag", "message"),
     [

@@ -56,6 +56,7 @@ def test_token_is_valid_on_every_member_until_the_password_changes(tmp_path: Pat
         )
 
 
+@pytest.mark.soak_except("4-4-UNAUTHENTICATED")
 @pytest.mark.parametrize(
     ("ttl_s", "downtime_s", "code"), [(3600, 0, "OK"), (4, 4, "UNAUTHENTICATED")]
 )
@@ -151,6 +152,7 @@ def test_short_restart_of_a_member_that_was_behind_revives_no_expired_token(tmp_
         assert not _is_accepted(restarted, missed)
 
 
+@pytest.mark.soak
 def test_token_survives_a_rolling_restart_during_writes(tmp_path: Path) -> None:
     """A busy member stops with entries that it has received, but not yet written to its WAL."""
     with running_cluster(rusd_command(), tmp_path, 3, _password_flags(tmp_path)) as cluster:
@@ -271,6 +273,7 @@ def test_root_password_takes_effect_on_a_standby_only_after_promotion(tmp_path: 
             assert read() == "INVALID_ARGUMENT"
 
 
+@pytest.mark.soak
 def test_member_without_its_disk_rejoins_only_with_the_current_root_password(
     tmp_path: Path,
 ) -> None:
@@ -296,6 +299,7 @@ def test_member_without_its_disk_rejoins_only_with_the_current_root_password(
             assert client.get("secret") is not None
 
 
+@pytest.mark.soak_except("False")
 @pytest.mark.parametrize("is_named", [True, False])
 def test_member_without_its_disk_rejoins_with_a_certificate_only_if_no_client_has_one_like_it(
     tmp_path: Path, is_named: bool

@@ -51,6 +51,7 @@ def test_joined_machine_inherits_the_settings_and_follows_changes(tmp_path: Path
             assert "permission denied" in error
 
 
+@pytest.mark.soak
 def test_client_ca_stores_only_ca_certificates(tmp_path: Path) -> None:
     with machines(tmp_path, 1) as (m1,):
         m1.init()
@@ -66,6 +67,7 @@ def test_client_ca_stores_only_ca_certificates(tmp_path: Path) -> None:
         assert shown(m1)["client-ca"] == ca
 
 
+@pytest.mark.soak
 def test_member_that_cannot_open_the_audit_log_keeps_serving(tmp_path: Path) -> None:
     first, second = (tmp_path / name / "audit.log" for name in ("first", "second"))
     first.parent.mkdir()

@@ -97,6 +97,7 @@ def restore(member: Member, backup: Path, *, lists_members: bool = True) -> str:
     return done.stdout
 
 
+@pytest.mark.soak
 def test_volumes_that_are_mounted_late_win_and_nothing_is_quarantined(tmp_path: Path) -> None:
     with cluster_with_data(tmp_path) as cluster:
         first, second, third = cluster.members
@@ -171,6 +172,7 @@ def test_two_emptied_members_wait_for_the_third_and_for_the_operator(tmp_path: P
         wait_one_cluster(cluster)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("others_run", [True, False])
 def test_first_member_of_a_grown_cluster_loses_its_disk(tmp_path: Path, others_run: bool) -> None:
     with cluster_with_data(tmp_path, size=1, flags=["--election-timeout=3000"]) as cluster:
@@ -218,6 +220,7 @@ def test_join_rejects_the_data_of_another_cluster(tmp_path: Path) -> None:
         assert_has_data(other.start())
 
 
+@pytest.mark.soak
 def test_join_authenticates_with_a_password(tmp_path: Path) -> None:
     with cluster_with_data(tmp_path, size=1, flags=["--bcrypt-cost=4"]) as cluster:
         (first,) = cluster.members
@@ -267,6 +270,7 @@ def test_waiting_member_accepts_connections_and_logs_who_is_missing(tmp_path: Pa
         wait_for(lambda: "missing: http://mistyped.invalid" in member.log, TIMEOUT_S, "the name")
 
 
+@pytest.mark.soak
 def test_members_restored_from_different_snapshots_do_not_form_a_cluster(tmp_path: Path) -> None:
     with cluster_with_data(tmp_path, size=2) as cluster:
         first, second = cluster.members
@@ -285,6 +289,7 @@ def test_members_restored_from_different_snapshots_do_not_form_a_cluster(tmp_pat
         wait_one_cluster(cluster)
 
 
+@pytest.mark.soak
 def test_member_restored_without_its_peers_waits_for_one_of_the_remedies(tmp_path: Path) -> None:
     backup = tmp_path / "backup.db"
     with cluster_with_data(tmp_path) as cluster:
@@ -309,6 +314,7 @@ def test_member_restored_without_its_peers_waits_for_one_of_the_remedies(tmp_pat
         assert_has_data(alone.start())
 
 
+@pytest.mark.soak
 def test_emptied_quorum_is_advised_to_join_a_survivor_that_its_flags_omit(tmp_path: Path) -> None:
     with cluster_with_data(tmp_path) as cluster:
         survivor, *emptied = cluster.members
@@ -330,6 +336,7 @@ def test_emptied_quorum_is_advised_to_join_a_survivor_that_its_flags_omit(tmp_pa
         wait_one_cluster(cluster)
 
 
+@pytest.mark.soak
 def test_restored_snapshot_is_not_combined_with_the_old_wal(tmp_path: Path) -> None:
     wal = tmp_path / "wal"
     backup = tmp_path / "backup.db"

@@ -3,9 +3,12 @@
 import json
 import re
 
+import pytest
+
 from tests.support.cluster.setup import Machine, machines
 
 
+@pytest.mark.soak
 def test_context_follows_its_cluster_and_no_other(tmp_path):
     with machines(tmp_path, 4) as (m1, m2, m3, other):
         m1.init("--name=m1")

@@ -190,6 +190,7 @@ def test_corrupt_values_fail_reads_and_the_member_is_replaced(
         wait_for_verdicts(leader, quarantine="ok")
 
 
+@pytest.mark.soak
 def test_repeated_corruption_stops_the_member_on_the_same_day_and_is_repaired_later(
     tmp_path: Path,
 ) -> None:

@@ -69,6 +69,7 @@ def test_watch_and_keep_alive_log_in_again_when_their_token_is_invalid(
             pass
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("stop", [Member.kill, Member.stop], ids=["killed", "stopped"])
 def test_lock_and_elect_keep_their_position_when_their_member_fails(
     tmp_path: Path, stop: Callable[[Member], object]
@@ -121,6 +122,7 @@ def test_waiting_lock_exits_when_its_lease_is_revoked(start_member: StartMember)
         assert lock.process.returncode == 1
 
 
+@pytest.mark.soak
 def test_watch_leaves_a_member_that_has_no_leader(
     tmp_path: Path, start_member: StartMember
 ) -> None:

@@ -103,6 +103,7 @@ def test_source_distribution_contains_all_tracked_files(dist_directory: Path) ->
     assert {each for each in tracked.stdout.splitlines() if (_ROOT / each).exists()} <= names
 
 
+@pytest.mark.soak
 def test_installed_rusd_prints_version_and_help(clean_bin: Path, tmp_path: Path) -> None:
     lines = run(clean_bin / "rusd", "--version", directory=tmp_path).splitlines()
     assert lines[:2] == [f"rusd {rusd.__version__}", f"etcd Version: {rusd.ETCD_VERSION}"]
@@ -126,6 +127,7 @@ def test_installed_rusd_serves_etcdctl(
     member.stop()
 
 
+@pytest.mark.soak
 def test_installed_test_server_runs_without_pytest(clean_bin: Path, tmp_path: Path) -> None:
     assert not (clean_bin / "pytest").exists()
     program = "import rusd.testing\nwith rusd.testing.server() as m: print(m.is_running)"

@@ -45,6 +45,7 @@ def _has_lock(member: Member, *, serializable: bool = False) -> bool:
     return call_member(member, request, rpc.RangeResponse, 30).count == 1
 
 
+@pytest.mark.soak_except("memory")
 @pytest.mark.parametrize("place", ["memory", "disk"])
 def test_leader_that_lost_a_key_is_replaced(tmp_path: Path, place: str) -> None:
     with running_cluster(_COMMAND, tmp_path) as cluster:
@@ -67,6 +68,7 @@ def test_leader_that_lost_a_key_is_replaced(tmp_path: Path, place: str) -> None:
         assert cluster.log.count("to quarantine") == 1
 
 
+@pytest.mark.soak
 def test_contradicted_member_stays_out_after_a_restart_unless_it_is_forced(tmp_path: Path) -> None:
     with running_cluster(_COMMAND, tmp_path, flags=("--auto-rejoin=false",)) as cluster:
         _put_lock(cluster)

@@ -110,6 +110,7 @@ def test_doctor_warns_until_there_is_a_backup_and_compaction(tmp_path: Path) -> 
         assert "authentication failed" in finding["message"]
 
 
+@pytest.mark.soak
 def test_doctor_reports_through_failed_diverged_and_leaderless_members(tmp_path: Path) -> None:
     with running_cluster(rusd_command(), tmp_path, flags=["--auto-rejoin=false"]) as cluster:
         leader = cluster.leader()
@@ -139,6 +140,7 @@ def test_doctor_reports_through_failed_diverged_and_leaderless_members(tmp_path:
         wait_for_verdicts(second, quorum="problem", alarms="unknown")
 
 
+@pytest.mark.soak
 def test_doctor_at_a_cut_off_member_finds_the_quorum_that_serves(tmp_path: Path) -> None:
     cluster = Cluster(rusd_command(), tmp_path)
     with closing(PeerLinks(cluster.members)) as links, closing(cluster):
@@ -161,6 +163,7 @@ def test_doctor_detects_two_clusters(tmp_path: Path) -> None:
         assert other.endpoint in conflict["message"]
 
 
+@pytest.mark.soak
 def test_doctor_detects_members_with_different_data(tmp_path: Path) -> None:
     """One member has another value under valid checksums, as a bug would leave it."""
     snapshot = str(tmp_path / "backup.db")
@@ -190,6 +193,7 @@ def test_doctor_detects_members_with_different_data(tmp_path: Path) -> None:
         wait_for_verdicts(*cluster.members, hashes="ok", voters="ok", members="ok")
 
 
+@pytest.mark.soak
 def test_doctor_at_a_learner_reports_the_first_members_bootstrap_flags(tmp_path: Path) -> None:
     with running_member(rusd_command(), tmp_path / "first") as first:
         flags = [f"--join={first.client_url}"]
@@ -219,6 +223,7 @@ def test_doctor_tells_clusters_with_equal_ids_from_one_member_with_two_endpoints
         assert {"id": "history", "status": "ok", "reason": ""} in json.loads(done.stdout)["checks"]
 
 
+@pytest.mark.soak
 def test_doctor_follows_outages_clocks_and_the_number_of_voters(tmp_path: Path) -> None:
     clock = WallClock(tmp_path / "clock")
     checks = "endpoints", "members", "quorum", "clocks", "voters", "links", "alarms"
@@ -256,6 +261,7 @@ def test_doctor_follows_expiring_and_unloaded_certificates(tmp_path: Path) -> No
             wait_for_verdicts(member, certificates="ok")
 
 
+@pytest.mark.soak_except("data")
 @pytest.mark.parametrize("small", ["data", "wal"])
 def test_doctor_follows_the_free_space_of_both_volumes(tmp_path: Path, small: str) -> None:
     volume = tmp_path / small

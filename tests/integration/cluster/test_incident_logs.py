@@ -107,6 +107,7 @@ def _starved(member: Member) -> Iterator[None]:
         yield
 
 
+@pytest.mark.soak
 @pytest.mark.skipif(
     os.geteuid() != 0 or not Path("/proc/thread-self/schedstat").exists(),
     reason="needs Linux's scheduler statistics, and root to restore a priority",
@@ -177,6 +178,7 @@ def test_candidate_with_an_outdated_log_is_logged_by_the_voter(cluster: Cluster)
     logs.expect(f"rejected the pre-vote for m1 .* log {log_end} is behind ours {log_end}", voter)
 
 
+@pytest.mark.soak
 def test_stalled_disk_is_logged_on_a_follower_and_on_the_leader(tmp_path: Path) -> None:
     try:
         machines = Machines(rusd_command(), tmp_path, seed=0, disks=True)
@@ -246,6 +248,7 @@ def test_watcher_behind_a_compaction_is_logged_with_its_revisions(tmp_path: Path
         )
 
 
+@pytest.mark.soak
 def test_wrong_clock_and_peer_url_are_logged_without_running_doctor(tmp_path: Path) -> None:
     clock = WallClock(tmp_path / "clock")
     with closing(Cluster(rusd_command(), tmp_path)) as cluster:

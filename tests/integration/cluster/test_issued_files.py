@@ -128,6 +128,7 @@ def test_files_are_written_although_the_output_pipe_is_closed(member: Machine) -
     assert member.rusd("ctl", *login(member, "late", member), "put", "/a/b", "c") == "OK\n"
 
 
+@pytest.mark.soak
 def test_gateway_client_logs_in_with_a_password_and_never_by_certificate(
     member: Machine, tmp_path: Path
 ) -> None:
@@ -154,6 +155,7 @@ def test_browser_file_has_the_algorithms_that_macos_reads(member: Machine, tmp_p
     assert info.count("pbeWithSHA1And3-KeyTripleDES-CBC") == 2
 
 
+@pytest.mark.soak
 def test_gateway_issues_only_for_a_console_certificate_with_its_own_users_token(
     member: Machine, tmp_path: Path
 ) -> None:
@@ -223,6 +225,7 @@ def test_new_user_ends_the_certificates_of_a_lost_user_with_its_name(
     assert re.findall(r"peer port .* (valid|revoked)", listed) == ["valid"]
 
 
+@pytest.mark.soak
 def test_prefix_is_granted_exactly_as_given(member: Machine, tmp_path: Path) -> None:
     files = issue(member, "eu", tmp_path, "--prefix=/ou=eu,dc=shop/", '--prefix= "a" ')
     ctl = "ctl", f"--endpoints={member.url}", *tls_flags(files)
@@ -232,6 +235,7 @@ def test_prefix_is_granted_exactly_as_given(member: Machine, tmp_path: Path) -> 
         assert "permission denied" in member.rusd(*ctl, "get", key, code=1)
 
 
+@pytest.mark.soak
 def test_member_host_must_be_a_name_or_an_address(member: Machine, tmp_path: Path) -> None:
     command = "cert", "member", "m4", f"--out={tmp_path}"
     for host in ("10.0.0.4:2380", "[::1]", "https://m4", "m4:2380", "m 4"):
@@ -240,6 +244,7 @@ def test_member_host_must_be_a_name_or_an_address(member: Machine, tmp_path: Pat
     member.rusd(*command, "--host=2001:db8::4", "--host=*.m_4.example.com,m4")
 
 
+@pytest.mark.soak
 def test_error_of_a_revoked_certificate_does_not_call_it_missing(
     member: Machine, tmp_path: Path
 ) -> None:
@@ -251,6 +256,7 @@ def test_error_of_a_revoked_certificate_does_not_call_it_missing(
     assert "missing" not in error
 
 
+@pytest.mark.soak
 def test_adding_users_fails_no_request_of_a_client_that_never_retries(
     member: Machine, tmp_path: Path
 ) -> None:

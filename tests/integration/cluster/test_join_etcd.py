@@ -22,6 +22,7 @@ def _assert_join_fails(url: str, directory: Path, certificates: Certificates | N
     assert "docs/migration/with-snapshot.md" in result.stderr
 
 
+@pytest.mark.soak_except("etcd37_command-plaintext")
 @pytest.mark.parametrize("tls", [False, True], ids=["plaintext", "tls"])
 @pytest.mark.parametrize("program", ["etcd_command", "etcd37_command"])
 def test_join_rejects_etcd_and_adds_no_member(

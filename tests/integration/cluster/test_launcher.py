@@ -141,6 +141,7 @@ def stop(launcher: Launcher, send: Callable[[int, int], None], number: int) -> N
     assert not any(map(exists, members))
 
 
+@pytest.mark.soak
 @pytest.mark.timeout(300)
 def test_launcher_tls_flag_secures_all_connections(launch: Launch, tmp_path: Path) -> None:
     ports = free_port_pairs(3)
@@ -187,6 +188,7 @@ def test_launcher_stops_members_on_signal_and_restarts_with_their_data(
     stop(second, os.killpg, signal.SIGINT)  # as Ctrl-C does it
 
 
+@pytest.mark.soak
 @pytest.mark.timeout(300)
 def test_launcher_reports_member_changes_and_no_member_outlives_it(
     launch: Launch,

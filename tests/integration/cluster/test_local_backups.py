@@ -12,6 +12,7 @@ from tests.support.members import rusd_command, wait_for
 pytestmark = pytest.mark.extensions
 
 
+@pytest.mark.soak
 def test_one_command_undoes_a_compacted_deletion(tmp_path: Path) -> None:
     with machines(tmp_path, 1) as (m1,):
         m1.init()
@@ -48,6 +49,7 @@ def test_one_command_undoes_a_compacted_deletion(tmp_path: Path) -> None:
         assert not data.exists()
 
 
+@pytest.mark.soak
 def test_reset_after_leave_lists_the_backups(tmp_path: Path) -> None:
     with machines(tmp_path, 2) as (m1, m2):
         m1.init()

@@ -85,6 +85,7 @@ def test_cluster_shrinks_and_is_uninstalled(three: list[Machine]) -> None:
     assert not any(each.directory.exists() for each in three)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("keeps_data", [True, False])
 def test_machine_that_is_removed_while_down_retires(three: list[Machine], keeps_data: bool) -> None:
     m1, m2, m3 = three
@@ -101,6 +102,7 @@ def test_machine_that_is_removed_while_down_retires(three: list[Machine], keeps_
     m3.local("reset", "--yes")
 
 
+@pytest.mark.soak
 def test_only_voter_hands_over_to_its_learner(tmp_path: Path) -> None:
     with machines(tmp_path, 2) as (m1, m2):
         m1.init("--name=m1")
@@ -154,6 +156,7 @@ def test_machines_move_one_at_a_time(three: list[Machine], tmp_path: Path) -> No
     wait_for(lambda: "CRITICAL" not in m3.doctor(), TIMEOUT_S, "a healthy cluster")
 
 
+@pytest.mark.soak
 def test_machine_moves_after_missing_the_leaders_move(three: list[Machine]) -> None:
     m1, m2, m3 = three
     m3.kill()
@@ -169,6 +172,7 @@ def test_machine_moves_after_missing_the_leaders_move(three: list[Machine]) -> N
     assert "has no quorum" in m3.local("move", "--address=127.0.0.4", code=1)
 
 
+@pytest.mark.soak
 def test_learner_that_has_moved_is_still_promoted(tmp_path: Path) -> None:
     with machines(tmp_path, 3) as (m1, m2, m3):
         m1.init()
@@ -178,6 +182,7 @@ def test_learner_that_has_moved_is_still_promoted(tmp_path: Path) -> None:
         m1.wait_for_voters(m1, m2, m3)
 
 
+@pytest.mark.soak
 def test_first_machine_never_serves_beside_its_cluster(tmp_path: Path) -> None:
     with machines(tmp_path, 3) as (m1, m2, m3):
         m1.init("--name=m1")
@@ -212,6 +217,7 @@ def test_first_machine_never_serves_beside_its_cluster(tmp_path: Path) -> None:
         m2.wait_for_voters(m1, m2, m3)
 
 
+@pytest.mark.soak
 def test_only_voter_resumes_after_a_crash_during_a_join(tmp_path: Path) -> None:
     with machines(tmp_path, 2) as (m1, m2):
         m1.init()
@@ -222,6 +228,7 @@ def test_only_voter_resumes_after_a_crash_during_a_join(tmp_path: Path) -> None:
         m1.restart()
 
 
+@pytest.mark.soak
 def test_lost_and_outdated_keys_are_repaired(three: list[Machine], tmp_path: Path) -> None:
     m1, m2, m3 = three
     m3.kill()
@@ -253,6 +260,7 @@ def revoke_tokens(machine: Machine) -> None:
             machine.rusd("cert", "revoke", line.split()[1])
 
 
+@pytest.mark.soak
 def test_replacing_one_of_several_lost_members_needs_a_confirmation(three: list[Machine]) -> None:
     m1, m2, m3 = three
     parent = m1.home.parent
@@ -277,6 +285,7 @@ def test_replacing_one_of_several_lost_members_needs_a_confirmation(three: list[
         assert "no quorum" in m1.rusd("invite", code=1)
 
 
+@pytest.mark.soak
 def test_joined_machine_inherits_the_names_and_the_client_cas(tmp_path: Path) -> None:
     with machines(tmp_path, 2) as (m1, m2):
         m1.init("--host=db.example.test")
@@ -308,6 +317,7 @@ def test_joined_machine_inherits_the_names_and_the_client_cas(tmp_path: Path) ->
             wait_for(lambda path=path: company not in path.read_bytes(), TIMEOUT_S, "the removal")
 
 
+@pytest.mark.soak
 def test_localhost_is_not_reachable_from_other_machines(tmp_path: Path) -> None:
     with machines(tmp_path, 1) as (machine,):
         client, peer = free_ports(2)

@@ -852,6 +852,7 @@ def test_echoed_credentials_reach_no_error_or_log(
         assert secret not in str(raised.value) + caplog.text
 
 
+@pytest.mark.soak_except("az")
 @pytest.mark.parametrize("scheme", ["az", "gs"])
 def test_gcs_and_azure_retry_resume_and_hide_credentials(
     proxy: StoreProxy, monkeypatch: pytest.MonkeyPatch, scheme: str

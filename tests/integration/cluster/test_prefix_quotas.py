@@ -6,6 +6,8 @@ from contextlib import closing
 from pathlib import Path
 from urllib.request import urlopen
 
+import pytest
+
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.quota_pb2 import PrefixQuota, QuotaDeleteRequest, QuotaListRequest
 from tests.conftest import StartMember
@@ -54,6 +56,7 @@ def test_member_shows_no_key_or_password_without_a_login(start_member: StartMemb
             assert b"secret" not in response.read()
 
 
+@pytest.mark.soak
 def test_following_the_quota_errors_advice_helps_and_harms_no_other_child(
     start_member: StartMember,
 ) -> None:
@@ -75,6 +78,7 @@ def test_following_the_quota_errors_advice_helps_and_harms_no_other_child(
     put(member, "/r/b/1")
 
 
+@pytest.mark.soak
 def test_quota_commands_ask_before_they_put_a_prefix_over_its_limit(
     start_member: StartMember,
 ) -> None:

@@ -83,6 +83,7 @@ def test_read_replica_serves_the_whole_client_api(voter: Member, replica: Member
             guest.get("k")
 
 
+@pytest.mark.soak
 def test_read_replica_keeps_its_role_until_a_new_cluster_is_forced(
     voter: Member, replica: Member
 ) -> None:

@@ -105,6 +105,7 @@ def test_snapshot_is_outdated_by_new_cas_and_by_a_new_recovery_key(tmp_path):
         assert "If they were rotated since" in new.log.read_text()
 
 
+@pytest.mark.soak
 def test_old_key_creates_no_second_cluster_while_the_successor_writes(tmp_path):
     with machines(tmp_path, 3) as (old, new, second):
 
@@ -142,6 +143,7 @@ def test_old_key_creates_no_second_cluster_while_the_successor_writes(tmp_path):
         unseal(tmp_path / "new.db", new)
 
 
+@pytest.mark.soak
 def test_snapshot_without_its_key_brings_back_the_data_and_leaves_the_original_alone(tmp_path):
     with machines(tmp_path, 2) as (old, new):
         old.init(f"--archive-url=file://{tmp_path}/archive")
@@ -170,6 +172,7 @@ def test_snapshot_without_its_key_brings_back_the_data_and_leaves_the_original_a
         wait_for(lambda: "OK" in output(new, "archive", "status"), TIMEOUT_S, "the archive")
 
 
+@pytest.mark.soak
 def test_standby_has_the_users_and_revocations_of_its_source(tmp_path):
     with machines(tmp_path, 4) as (source, m1, m2, m3):
         source.init()
@@ -199,6 +202,7 @@ def test_standby_has_the_users_and_revocations_of_its_source(tmp_path):
         assert not admits(source, "kept", m3, ca)
 
 
+@pytest.mark.soak
 def test_promotion_enables_the_authentication_that_the_source_lacks(tmp_path):
     with (
         running_member(rusd_command(), tmp_path / "source") as source,

@@ -58,6 +58,7 @@ def find(pattern: str, directory: Path) -> dict[str, list[str]]:
     return {name: found for name, found in matches.items() if found}
 
 
+@pytest.mark.soak
 def test_release_leaves_no_relative_page_and_no_claim_of_being_unreleased(released: Path) -> None:
     for name in ("rusd", "cluster/helm/rusd", "rusd/data"):
         assert find(re.escape(_PAGES), released / name)
@@ -69,6 +70,7 @@ def test_release_leaves_no_relative_page_and_no_claim_of_being_unreleased(releas
     run_command(sys.executable, "-m", "ruff", "format", "--check", "rusd", cwd=released)
 
 
+@pytest.mark.soak
 def test_pypi_page_opens_with_the_installation_and_links_to_the_tag(released: Path) -> None:
     with chdir(released):
         metadata = WheelBuilder(str(released)).metadata
@@ -85,6 +87,7 @@ def test_pypi_page_opens_with_the_installation_and_links_to_the_tag(released: Pa
         assert [path for path in paths if not (_ROOT / path).is_file()] == []
 
 
+@pytest.mark.soak
 def test_repeating_a_release_on_a_later_day_changes_nothing(released: Path) -> None:
     (released / "CHANGELOG.md").write_text("## 70.0.0 (2020-01-01)\n")
     before = texts(released)
@@ -92,6 +95,7 @@ def test_repeating_a_release_on_a_later_day_changes_nothing(released: Path) -> N
     assert texts(released) == before
 
 
+@pytest.mark.soak
 def test_next_release_updates_every_version_and_url(released: Path) -> None:
     changelog = released / "CHANGELOG.md"
     changelog.write_text(f"## 70.1.0\n{changelog.read_text()}")

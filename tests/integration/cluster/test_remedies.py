@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+
 from rusd.pb import rpc_pb2 as rpc
 from tests.integration.cluster.test_doctor import doctor_when_responsive, wait_for_verdicts
 from tests.support.cluster.calls import call_member
@@ -22,6 +24,7 @@ def test_voter_becomes_a_read_replica(tmp_path: Path) -> None:
         assert_has_data(member.start())
 
 
+@pytest.mark.soak
 def test_member_with_a_corruption_alarm_is_replaced(tmp_path: Path) -> None:
     with cluster_with_data(tmp_path) as cluster:
         leader, _, member = cluster.members
@@ -40,6 +43,7 @@ def test_member_with_a_corruption_alarm_is_replaced(tmp_path: Path) -> None:
         assert_has_data(member)
 
 
+@pytest.mark.soak
 def test_corrupt_resolution_is_deleted_and_a_lost_format_file_replaced(tmp_path: Path) -> None:
     with cluster_with_data(tmp_path, size=1) as cluster:
         (member,) = cluster.members

@@ -534,24 +534,28 @@ UPGRADE_ROWS = [
 pytestmark = pytest.mark.timeout(600)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("kind", BOTH)
 def test_printed_commands_end_their_findings(tmp_path, kind):
     with machines(tmp_path, 3) as three:
         follow_rows(Deployment(kind, three), ROWS)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("kind", BOTH)
 def test_printed_commands_end_conflicts(tmp_path, kind):
     with machines(tmp_path, 3) as three:
         follow_rows(Deployment(kind, three), CONFLICT_ROWS)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("kind", BOTH)
 def test_printed_commands_end_the_findings_of_an_archive(tmp_path, kind):
     with machines(tmp_path, 1) as one:
         follow_rows(Deployment(kind, one), ARCHIVE_ROWS)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("kind", BOTH)
 def test_printed_commands_end_the_findings_of_a_standby(tmp_path, kind):
     with (

@@ -51,6 +51,7 @@ def _assert_starts_restored(member: Member) -> None:
     assert os.listdir(member.data_dir) == ["member"]
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     "emptying", ["rm -rf data/*", "mv data/member old", "rm -rf data", "mv data old"]
 )
@@ -75,6 +76,7 @@ def test_old_process_never_touches_the_restored_data(tmp_path: Path, emptying: s
         _assert_starts_restored(member)
 
 
+@pytest.mark.soak_except("cp -a data new && rm -r data/member && mv new/member data-flags6-False")
 @pytest.mark.parametrize(
     ("emptying", "flags", "is_idle"),
     [
@@ -120,6 +122,7 @@ def test_restore_rejects_a_running_member_that_has_its_data(tmp_path: Path) -> N
         assert call_member(member, rpc.RangeRequest(key=b"later"), rpc.RangeResponse, TIMEOUT_S).kvs
 
 
+@pytest.mark.soak
 def test_restore_with_a_separate_wal_needs_a_stopped_member(tmp_path: Path) -> None:
     wal = tmp_path / "wal"
     with _saved_member(tmp_path, f"--wal-dir={wal}") as member:

@@ -82,6 +82,7 @@ def test_snapshot_of_a_follower_has_every_acknowledged_write(lab: Lab, etcd: Mem
     assert sorted(lease_ttls(etcd).values()) == [700, 800]
 
 
+@pytest.mark.soak_except("none")
 @pytest.mark.parametrize("extensions", ["all", "none"])
 def test_fence_stops_every_change_after_a_restart_until_it_is_disarmed(
     lab: Lab, etcd: Member, extensions: str

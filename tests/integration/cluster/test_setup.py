@@ -101,6 +101,7 @@ def test_one_command_per_machine_gives_a_secure_cluster_that_heals(
         assert m4.rusd("ctl", "get", "/app/greeting", "--print-value-only") == "hello\n"
 
 
+@pytest.mark.soak
 def test_survivor_of_a_quorum_loss_is_forced_and_invites_new_machines(tmp_path: Path) -> None:
     with machines(tmp_path, 5) as (m1, m2, m3, m4, m5):
         m1.init()
@@ -122,6 +123,7 @@ def test_survivor_of_a_quorum_loss_is_forced_and_invites_new_machines(tmp_path: 
         assert m5.rusd("ctl", "get", "greeting", "--print-value-only") == "hello\n"
 
 
+@pytest.mark.soak
 def test_token_of_a_member_that_is_not_ready_is_not_called_used(tmp_path: Path) -> None:
     with machines(tmp_path, 2) as (m1, m2):
         m1.init()
@@ -138,6 +140,7 @@ def test_token_of_a_member_that_is_not_ready_is_not_called_used(tmp_path: Path) 
         )
 
 
+@pytest.mark.soak
 def test_certificates_are_renewed_and_rotated_under_load_while_a_member_is_down(
     tmp_path: Path,
 ) -> None:
@@ -234,6 +237,7 @@ def remove(member: Machine, machine: Machine) -> None:
     member.rusd("ctl", "member", "remove", member_id)
 
 
+@pytest.mark.soak
 def test_repeated_commands_change_nothing(member: Machine, other: Machine) -> None:
     token = member.invite()
     before = files_below(member.pki), (member.home / "rusd" / "rusd.yaml").read_text()
@@ -259,6 +263,7 @@ def test_repeated_commands_change_nothing(member: Machine, other: Machine) -> No
     assert "data belongs to another cluster" in other.rusd("init", *other.options, code=1)
 
 
+@pytest.mark.soak
 def test_bad_input_to_init_leaves_no_file(other: Machine) -> None:
     for flags, message in (
         (["--archive-ulr=x"], "did you mean --archive-url"),
@@ -270,6 +275,7 @@ def test_bad_input_to_init_leaves_no_file(other: Machine) -> None:
         assert list(other.home.iterdir()) == []
 
 
+@pytest.mark.soak
 def test_token_works_once_and_no_secret_leaves_the_directory(
     member: Machine, other: Machine, tmp_path: Path
 ) -> None:
@@ -321,6 +327,7 @@ def test_token_works_once_and_no_secret_leaves_the_directory(
     assert "Join" in (member.home / "audit.log").read_text()
 
 
+@pytest.mark.soak
 def test_only_root_issues_and_only_an_invitation_joins(member: Machine, tmp_path: Path) -> None:
     member.rusd("cert", "issue", "bob", f"--out={tmp_path}")
     token = parse_token(member.invite())
@@ -371,6 +378,7 @@ def test_files_for_kubeadm_and_for_a_browser_log_in(member: Machine, tmp_path: P
         assert client.auth.authenticate("carol", password)
 
 
+@pytest.mark.soak
 def test_member_with_ordinary_flags_joins_until_it_is_revoked(
     member: Machine, other: Machine
 ) -> None:

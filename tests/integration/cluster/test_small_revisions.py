@@ -3,10 +3,13 @@
 import json
 from contextlib import closing
 
+import pytest
+
 from tests.support.cluster.guards import rusd
 from tests.support.members import Member, rusd_command
 
 
+@pytest.mark.soak
 def test_export_and_apply_return_to_small_revisions(tmp_path):
     def ctl(member, *arguments):
         result = rusd("ctl", f"--endpoints={member.endpoint}", *arguments)

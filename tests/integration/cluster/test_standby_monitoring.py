@@ -48,6 +48,7 @@ def run(member: Member, *arguments: str) -> str:
     return done.stdout
 
 
+@pytest.mark.soak
 def test_metrics_and_doctor_follow_a_standby_until_it_stops(start_member: StartMember) -> None:
     source = start_member(rusd_command())
     revision = put(source, b"k")

@@ -63,6 +63,7 @@ def test_member_does_not_bootstrap_if_the_cluster_to_join_is_unreachable(
         assert_not_bootstrapped(member)
 
 
+@pytest.mark.soak_except("1")
 @pytest.mark.parametrize("size", [1, 3])
 def test_members_with_a_wal_do_not_bootstrap_while_their_data_disk_is_missing(
     tmp_path: Path, size: int
@@ -93,6 +94,7 @@ def test_force_new_cluster_left_in_the_flags_does_not_remove_members_again(tmp_p
 # Rejoin and promotion.
 
 
+@pytest.mark.soak
 def test_wiped_member_does_not_vote_or_rejoin_until_the_others_have_a_quorum(
     tmp_path: Path,
 ) -> None:
@@ -113,6 +115,7 @@ def test_wiped_member_does_not_vote_or_rejoin_until_the_others_have_a_quorum(
         wait_rejoined(wiped, old_id)
 
 
+@pytest.mark.soak
 def test_connected_member_is_not_replaced_by_a_process_at_its_peer_url(tmp_path: Path) -> None:
     with cluster_with_data(tmp_path) as cluster:
         leader, follower, moved = cluster.members
@@ -192,6 +195,7 @@ def test_learner_added_by_an_operator_keeps_its_id_and_is_not_promoted(tmp_path:
         assert voter_ids(leader) == voters
 
 
+@pytest.mark.soak
 def test_member_forced_into_its_own_cluster_does_not_stop_the_others(tmp_path: Path) -> None:
     """It tells them that they were removed. That must not stop one that is waiting for a quorum."""
     with cluster_with_data(tmp_path, flags=["--election-timeout=500"]) as cluster:
@@ -209,6 +213,7 @@ def test_member_forced_into_its_own_cluster_does_not_stop_the_others(tmp_path: P
 # Quarantine.
 
 
+@pytest.mark.soak_except("1-flags0")
 @pytest.mark.parametrize(("size", "flags"), [(1, ()), (3, NO_AUTO_REJOIN)])
 def test_corrupt_member_that_cannot_rejoin_leaves_its_data_in_place(
     tmp_path: Path, size: int, flags: tuple[str, ...]
@@ -270,6 +275,7 @@ def test_quarantine_keeps_the_corrupt_data_and_is_not_repeated_on_the_same_day(
         assert wal_files(member) == files
 
 
+@pytest.mark.soak
 def test_member_on_an_old_disk_copy_is_not_quarantined_with_auto_rejoin_disabled(
     tmp_path: Path,
 ) -> None:

@@ -74,6 +74,7 @@ def test_operator_works_with_a_context_and_names(
             assert client.get("/a/key") is not None
 
 
+@pytest.mark.soak
 def test_status_does_not_believe_an_endpoint_that_is_cut_off() -> None:
     with local_cluster(3, partitions=True) as cluster:
         first = cluster.members[0]

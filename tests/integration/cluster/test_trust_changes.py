@@ -135,6 +135,7 @@ def test_revocation_closes_only_the_revoked_clients_connection(tmp_path: Path) -
         assert other.sock is first_socket
 
 
+@pytest.mark.soak
 def test_wrong_name_is_blamed_on_the_certificate(site: Site) -> None:
     member = site.follower()
     member.stop()

@@ -25,6 +25,7 @@ def failure_at(member, path):
         return response.read().decode()
 
 
+@pytest.mark.soak_except("False")
 @pytest.mark.parametrize("has_tls", [False, True])
 def test_restarted_member_serves_health_checks_but_no_grpc(tmp_path, has_tls):
     certificates = Certificates.generate(tmp_path) if has_tls else None

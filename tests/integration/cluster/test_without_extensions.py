@@ -28,6 +28,7 @@ def _install_core(directory: Path) -> tuple[str, ...]:
     return "env", f"PYTHONPATH={directory}", sys.executable, "-P", "-m", "rusd"
 
 
+@pytest.mark.soak
 def test_core_alone_serves_auth_membership_changes_and_failover(
     tmp_path: Path, etcd37_command: tuple[str, ...]
 ) -> None:
@@ -87,6 +88,7 @@ def test_extension_that_is_off_is_not_imported_and_its_commands_name_the_flag(
         assert [x for x in EXTENSIONS if f"import 'rusd.extensions.{x}" in member.log] == ["audit"]
 
 
+@pytest.mark.soak
 @pytest.mark.extensions
 def test_member_without_the_archive_yields_leadership_and_is_reported(tmp_path: Path) -> None:
     with running_cluster(rusd_command(), tmp_path, 3, ("--extensions=none",)) as cluster:

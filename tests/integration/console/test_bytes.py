@@ -3,12 +3,15 @@
 import base64
 import os
 
+import pytest
 from playwright.sync_api import expect
 
 from rusd.runtime.shell import format_command
 from tests.integration.console.steps import b64, call, click, get_value, put, submit
 from tests.support.names import awkward_names
 from tests.unit.kubernetes.test_kubernetes import compress, encode_object
+
+pytestmark = pytest.mark.soak
 
 
 def test_editor_keeps_pasted_line_ends_and_those_of_other_lines(member, open_page):

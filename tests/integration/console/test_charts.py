@@ -2,6 +2,7 @@
 
 from typing import Any
 
+import pytest
 from playwright.sync_api import expect
 
 from rusd.testing import Member
@@ -9,6 +10,7 @@ from tests.integration.console.conftest import OpenPage
 from tests.support.members import wait_for
 
 
+@pytest.mark.soak
 def test_charts_show_latency_and_errors_with_a_y_axis(member: Member, open_page: OpenPage) -> None:
     """Takes the series names from the member, and replaces the values with known ones."""
     page = open_page(f"{member.client_url}/console")

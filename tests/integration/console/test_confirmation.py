@@ -2,6 +2,7 @@
 
 from itertools import count
 
+import pytest
 from playwright.sync_api import expect
 
 from tests.integration.console.steps import b64, call, click, get_value, list_keys, put, submit
@@ -18,6 +19,7 @@ def lease_of(member, key):
     return call(member, "kv/range", key=b64(key))["kvs"][0].get("lease")
 
 
+@pytest.mark.soak
 def test_delete_asks_again_after_a_write_and_stops_after_a_delete(member, open_page):
     put(member, {"k": "shown"})
     page = open_page(f"{member.client_url}/console#/keys/k")
@@ -45,6 +47,7 @@ def test_delete_asks_again_after_a_write_and_stops_after_a_delete(member, open_p
     expect(page.get_by_role("dialog")).to_contain_text("The key no longer exists.")
 
 
+@pytest.mark.soak
 def test_edit_follows_a_lease_that_is_attached_or_ends(member, open_page):
     long = '{"filler": "%s", "port": %d}'
     put(member, {"k": long % ("x" * 3000, 1)})
@@ -71,6 +74,7 @@ def test_edit_follows_a_lease_that_is_attached_or_ends(member, open_page):
     assert (get_value(member, "k"), lease_of(member, "k")) == ("[1]", None)
 
 
+@pytest.mark.soak
 def test_key_gets_a_ttl_or_a_lease_and_keeps_it_when_restored(member, open_page):
     put(member, {"leased": "v"})
     call(member, "lease/grant", ID=LEASE, TTL=600)
@@ -97,6 +101,7 @@ def test_key_gets_a_ttl_or_a_lease_and_keeps_it_when_restored(member, open_page)
     assert (get_value(member, "leased"), lease_of(member, "leased")) == ("v", LEASE)
 
 
+@pytest.mark.soak
 def test_revoke_names_the_keys_and_asks_again_about_new_ones(member, open_page):
     call(member, "lease/grant", ID=LEASE, TTL=600)
     put(member, {f"held/{n}": "" for n in range(8)}, LEASE)
@@ -138,6 +143,7 @@ def test_delete_prefix_shows_all_keys_and_deletes_only_those(member, open_page):
     assert list_keys(member) == ["jobs0"]
 
 
+@pytest.mark.soak
 def test_sent_request_is_reported_after_the_dialog_is_closed(member, open_page):
     put(member, {"k": "v"})
     page = open_page(f"{member.client_url}/console#/keys/k")
@@ -159,6 +165,7 @@ def test_sent_request_is_reported_after_the_dialog_is_closed(member, open_page):
     expect(page.locator("#toasts")).to_contain_text("Saved.")
 
 
+@pytest.mark.soak
 def test_access_page_follows_other_clients_and_announces_what_a_grant_does(member, open_page):
     page = open_page(f"{member.client_url}/console#/access")
     expect(page.get_by_text("There are no users.")).to_be_visible()
@@ -186,6 +193,7 @@ def test_access_page_follows_other_clients_and_announces_what_a_grant_does(membe
     expect(page.get_by_text("read: prefix app/")).to_be_visible()
 
 
+@pytest.mark.soak
 def test_rejected_put_leaves_no_new_lease_and_an_uncertain_one_keeps_its_key(member, open_page):
     put(member, {"taken": ""})
     page = open_page(f"{member.client_url}/console#/keys")
@@ -215,6 +223,7 @@ def test_rejected_put_leaves_no_new_lease_and_an_uncertain_one_keeps_its_key(mem
     expect(notice(page)).to_contain_text("is not 0")
 
 
+@pytest.mark.soak
 def test_enabling_authentication_says_that_it_replaces_the_password_of_root(member, open_page):
     call(member, "auth/user/add", name="root", password="old")
     page = open_page(f"{member.client_url}/console#/access")
@@ -223,6 +232,7 @@ def test_enabling_authentication_says_that_it_replaces_the_password_of_root(memb
     expect(page.get_by_role("button", name="Create root")).to_have_count(0)
 
 
+@pytest.mark.soak
 def test_key_or_prefix_that_keeps_being_rewritten_can_be_deleted(member, open_page):
     put(member, {"same": "up", "beat/1": "0", "other": ""})
     page = open_page(f"{member.client_url}/console#/keys/same")
@@ -251,6 +261,7 @@ def test_key_or_prefix_that_keeps_being_rewritten_can_be_deleted(member, open_pa
     assert list_keys(member) == ["beat/new1", "other"], "the dialog never showed beat/new1"
 
 
+@pytest.mark.soak
 def test_forced_put_keeps_a_lease_that_was_attached_meanwhile(member, open_page):
     def force(label, change):
         put(member, {"k": "conflict"})
@@ -278,6 +289,7 @@ def test_forced_put_keeps_a_lease_that_was_attached_meanwhile(member, open_page)
     assert force("Restore", lambda: call(member, "kv/deleterange", key=b64("k"))) == ("first", None)
 
 
+@pytest.mark.soak
 def test_user_without_a_password_is_offered_no_change_of_it(member, open_page):
     call(member, "auth/user/add", name="app", options={"no_password": True})
     page = open_page(f"{member.client_url}/console#/access")
@@ -285,6 +297,7 @@ def test_user_without_a_password_is_offered_no_change_of_it(member, open_page):
     expect(page.get_by_role("button", name="Change password")).to_have_count(0)
 
 
+@pytest.mark.soak
 def test_password_that_is_too_long_is_no_unknown_outcome(member, open_page):
     page = open_page(f"{member.client_url}/console#/access")
     click(page, "Add user")
@@ -301,6 +314,7 @@ def type_password(page, password):
         field.fill(password)
 
 
+@pytest.mark.soak
 def test_reload_asks_before_it_discards_an_edit(member, open_page):
     put(member, {"k": "v"})
     page = open_page(f"{member.client_url}/console#/keys/k")

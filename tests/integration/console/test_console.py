@@ -73,6 +73,7 @@ def test_console_assets_stay_within_size_budget(
     assert sum(files) < 245_000
 
 
+@pytest.mark.soak
 def test_key_tree_browses_and_searches_100k_keys(
     populated_member: Member, open_page: OpenPage
 ) -> None:
@@ -119,6 +120,7 @@ def test_editor_detects_concurrent_modification(
     assert get_value(populated_member, "config/limits") is None
 
 
+@pytest.mark.soak
 def test_editor_preserves_line_endings_and_bom(
     populated_member: Member, open_page: OpenPage
 ) -> None:
@@ -214,6 +216,7 @@ def test_pages_have_no_serious_accessibility_violations(
         assert serious == [], name
 
 
+@pytest.mark.soak
 def test_cross_origin_page_cannot_write(populated_member: Member, open_page: OpenPage) -> None:
     """The other site sends the requests that a browser allows without a CORS preflight."""
 
@@ -245,6 +248,7 @@ def test_cross_origin_page_cannot_write(populated_member: Member, open_page: Ope
         site.shutdown()
 
 
+@pytest.mark.soak
 def test_cluster_page_shows_prefix_quotas_and_the_largest_prefix(open_page: OpenPage) -> None:
     with rusd.testing.server("--quota-backend-bytes=1") as member, member.gateway() as gateway:
         gateway.call("quota/set", prefix=b64("/registry/"), each_child=True, max_keys=1)
@@ -256,6 +260,7 @@ def test_cluster_page_shows_prefix_quotas_and_the_largest_prefix(open_page: Open
         expect(page.get_by_text("The largest prefix is /registry/reports/")).to_be_visible()
 
 
+@pytest.mark.soak
 def test_cluster_page_reports_every_full_child_of_a_quota(member, open_page) -> None:
     put(member, {f"teams/{team}/{n}": "" for team in range(9) for n in range(1 + (team < 7))})
     with member.gateway() as gateway:
@@ -269,6 +274,7 @@ def test_cluster_page_reports_every_full_child_of_a_quota(member, open_page) -> 
         gateway.call("quota/delete", prefix=b64("teams/"))
 
 
+@pytest.mark.soak
 def test_cluster_page_compacts_disarms_and_saves_snapshot(
     open_page: OpenPage, tmp_path: Path
 ) -> None:
@@ -307,6 +313,7 @@ def test_cluster_page_compacts_disarms_and_saves_snapshot(
 # --- auth ---
 
 
+@pytest.mark.soak
 def test_login_shows_only_permitted_keys_and_actions(open_page: OpenPage) -> None:
     with rusd.testing.server("--bcrypt-cost=4") as member:
         put(member, {"shop/cart": "full", "bank/account": "secret"})
@@ -389,6 +396,7 @@ def three_members() -> Iterator[Cluster]:
         yield members
 
 
+@pytest.mark.soak
 def test_open_pages_follow_leader_failover(three_members: Cluster, open_page: OpenPage) -> None:
     leader = three_members.leader()
     others = [member for member in three_members.members if member is not leader]

@@ -57,6 +57,7 @@ def terminal() -> Iterator[Terminal]:
     os.close(demo.fd)
 
 
+@pytest.mark.soak
 def test_demo_restores_a_deleted_prefix(terminal: Terminal, open_page: OpenPage) -> None:
     terminal.wait_for_output("q: quit")
     os.write(terminal.fd, b"d")
@@ -92,6 +93,7 @@ def test_demo_kills_and_restarts_leader(terminal: Terminal) -> None:
     assert os.waitpid(terminal.pid, 0)[1] == 0
 
 
+@pytest.mark.soak
 def test_demo_removes_its_data_when_the_terminal_is_closed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:

@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import pytest
 from playwright.sync_api import expect
 
 import rusd.testing
@@ -10,6 +11,7 @@ from tests.integration.console.steps import call
 from tests.support.members import running_member, rusd_command
 
 
+@pytest.mark.soak
 def test_console_shows_a_finding_with_its_remedy(tmp_path: Path, open_page: OpenPage) -> None:
     with running_member(rusd_command(), tmp_path) as member:
         path = member.data_dir / "quarantine-20260101T000000Z"
@@ -24,6 +26,7 @@ def test_console_shows_a_finding_with_its_remedy(tmp_path: Path, open_page: Open
         page.close()
 
 
+@pytest.mark.soak
 def test_console_gives_the_advice_of_doctor_for_a_corrupt_alarm(open_page: OpenPage) -> None:
     """While a member is down, it is unknown which copy is right, so no data may be replaced."""
     with rusd.testing.cluster(3) as cluster:

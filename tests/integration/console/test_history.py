@@ -14,6 +14,8 @@ from tests.integration.console.steps import b64, call, get_value, list_keys, put
 from tests.support.cluster.object_stores import URL, object_store
 from tests.support.members import running_member, rusd_command, wait_for
 
+pytestmark = pytest.mark.soak
+
 
 @pytest.fixture(scope="module")
 def archived_member(tmp_path_factory):

@@ -12,6 +12,7 @@ from tests.support.cluster.setup import TIMEOUT_S, machines
 from tests.support.members import wait_for
 
 
+@pytest.mark.soak
 def test_cluster_of_three_is_grown_used_and_left_from_the_page(open_page, tmp_path):
     """The steps share one cluster, because it takes most of the test's time."""
     with machines(tmp_path, 3) as (m1, m2, m3):

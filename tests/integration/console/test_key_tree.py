@@ -9,6 +9,8 @@ from rusd.testing import Member
 from tests.integration.console.conftest import OpenPage
 from tests.integration.console.steps import SET_HIDDEN, b64, call, click, put, submit
 
+pytestmark = pytest.mark.soak
+
 
 @pytest.fixture
 def page(member: Member, open_page: OpenPage) -> Iterator[Page]:
@@ -116,7 +118,6 @@ def test_history_of_a_key_continues_beyond_its_first_page(member: Member, page: 
     expect(page.locator(".history > li").nth(51)).to_contain_text("created")
 
 
-@pytest.mark.soak
 def test_tree_says_that_it_has_stopped_following(member: Member, page: Page) -> None:
     stopped = page.get_by_text("this list has stopped following")
     for _ in range(200):

@@ -7,6 +7,8 @@ from playwright.sync_api import expect
 
 from tests.integration.console.steps import b64, call, click, enable_auth, log_in, put, submit
 
+pytestmark = pytest.mark.soak
+
 
 @pytest.fixture
 def page(member, open_page):

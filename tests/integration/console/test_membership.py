@@ -1,5 +1,6 @@
 """An operator adds, starts, promotes and removes a member, and each member has its own figures."""
 
+import pytest
 from playwright.sync_api import expect
 
 import rusd.testing
@@ -7,6 +8,7 @@ from tests.integration.console.steps import b64, call, click, put, start_in_shel
 from tests.support.members import free_ports, wait_for
 
 
+@pytest.mark.soak
 def test_added_member_starts_with_the_shown_command_and_is_removed(open_page, tmp_path):
     client_url, peer_url = (f"http://127.0.0.1:{port}" for port in free_ports(2))
     with rusd.testing.server("--strict-reconfig-check=false") as first:
@@ -80,6 +82,7 @@ def check_remedy_concerns_the_alarmed_member(page, first, other_url, directory):
     submit(page, "Close")
 
 
+@pytest.mark.soak
 def test_proposed_client_url_is_not_a_url_of_another_member(open_page):
     """The new member is never started, so its ports need not be free."""
     with rusd.testing.server() as first:

@@ -1,8 +1,11 @@
 """The keyboard and the pointer act on the chosen item, also if other clients move its row."""
 
+import pytest
 from playwright.sync_api import expect
 
 from tests.integration.console.steps import b64, call, put, submit
+
+pytestmark = pytest.mark.soak
 
 
 def test_tree_opens_the_selected_key_or_none(member, open_page):

@@ -2,6 +2,7 @@
 
 import shutil
 
+import pytest
 from playwright.sync_api import expect
 
 import rusd.testing
@@ -17,6 +18,8 @@ from tests.integration.console.steps import (
     submit,
 )
 from tests.support.members import free_ports
+
+pytestmark = pytest.mark.soak
 
 
 def test_pages_report_quorum_loss_and_recover(open_page: OpenPage) -> None:

@@ -1,11 +1,13 @@
 """The Cluster page shows a read replica's role, and does not offer to promote it."""
 
+import pytest
 from playwright.sync_api import expect
 
 import rusd.testing
 from tests.integration.console.conftest import OpenPage
 
 
+@pytest.mark.soak
 def test_cluster_page_shows_a_read_replica_without_a_promote_button(open_page: OpenPage) -> None:
     with rusd.testing.server() as voter:
         flags = (f"--join={voter.client_url}", "--read-replica")

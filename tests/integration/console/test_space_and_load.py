@@ -7,6 +7,8 @@ from rusd.testing import CallFailedError
 from tests.integration.console.steps import b64, call, put
 from tests.support.members import wait_for
 
+pytestmark = pytest.mark.soak
+
 
 def test_advice_follows_the_recovery_from_a_full_database(member, open_page):
     """The sizes in the status are replaced, because RocksDB frees space at times of its own."""

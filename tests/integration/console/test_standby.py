@@ -1,5 +1,6 @@
 """The console names a standby's source, works without that source, and never lifts a fence."""
 
+import pytest
 from playwright.sync_api import expect
 
 import rusd.testing
@@ -11,6 +12,7 @@ from tests.support.cluster.calls import call_member
 from tests.support.members import rusd_command
 
 
+@pytest.mark.soak
 def test_standby_is_read_only_and_can_be_browsed_without_its_source(open_page: OpenPage) -> None:
     with rusd.testing.server() as source:
         with source.client() as client:
@@ -33,6 +35,7 @@ def test_standby_is_read_only_and_can_be_browsed_without_its_source(open_page: O
             expect(page.locator("#page")).to_contain_text("until this standby follows its source")
 
 
+@pytest.mark.soak
 def test_disarming_alarms_leaves_a_fence(open_page: OpenPage, start_member: StartMember) -> None:
     member = start_member(rusd_command())
 

@@ -9,6 +9,7 @@ from tests.support.certificates import Certificates
 from tests.support.members import free_ports
 
 
+@pytest.mark.soak
 def test_console_needs_the_client_certificate_for_commands_and_logins(open_page, tmp_path):
     certificates = Certificates.generate(tmp_path)
     origin = f"https://127.0.0.1:{free_ports(1)[0]}"

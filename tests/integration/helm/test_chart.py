@@ -270,6 +270,7 @@ def test_generated_secrets_are_kept(helm: Path, render: Render) -> None:
     assert "One of the Secrets" in template(helm, CHART, _TLS, code=1, existing=first)
 
 
+@pytest.mark.soak
 def test_existing_data_gets_no_new_password(
     helm: Path, render: Render, defaults: Resources
 ) -> None:

@@ -76,6 +76,7 @@ def test_member_stops_when_its_cluster_becomes_a_standby(lab: Lab) -> None:
     assert call(plain, rpc.RangeRequest(key=b"after")).kvs
 
 
+@pytest.mark.soak
 def test_extension_is_required_while_etcd_can_renew_a_lease(lab: Lab, etcd: Member) -> None:
     lease = grant(etcd)
     standby = lab.standby(etcd)

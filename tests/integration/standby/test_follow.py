@@ -211,6 +211,7 @@ def _replace_source(source: Member, change: str) -> None:
             call(source, rpc.CompactionRequest(revision=last, physical=True))
 
 
+@pytest.mark.soak_except("behind")
 @pytest.mark.parametrize(
     "change",
     ["behind", "overtaken", "compacted", pytest.param("bumped", marks=pytest.mark.soak)],
@@ -250,6 +251,7 @@ def test_standby_stops_when_rusd_was_restored_to_the_same_data(lab: Lab) -> None
     assert_same_history(source, standby)
 
 
+@pytest.mark.soak_except("pages")
 @pytest.mark.parametrize("mebibytes", [0, 5], ids=["hash", "pages"])
 def test_mismatch_stops_the_standby_and_blocks_promotion(
     lab: Lab, etcd: Member, mebibytes: int
@@ -316,6 +318,7 @@ def test_data_directory_with_data_is_refused_and_unchanged(lab: Lab, etcd: Membe
     assert sorted(etcd.data_dir.rglob("*")) == files
 
 
+@pytest.mark.soak
 def test_restored_cluster_starts_only_without_the_flag(lab: Lab, etcd: Member) -> None:
     def restored(origin: Member) -> Member:
         snapshot = save_snapshot(origin, lab.directory / "snapshot.db")
@@ -363,6 +366,7 @@ def test_revision_larger_than_a_log_entry_is_copied_by_seeding(lab: Lab, etcd: M
     assert_same_history(etcd, standby, since=last)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("value_bytes", [2200, pytest.param(10_000, marks=pytest.mark.soak)])
 def test_standby_reads_a_backlog_from_etcd_with_several_watches(
     lab: Lab, etcd: Member, value_bytes: int

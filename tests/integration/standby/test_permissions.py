@@ -210,6 +210,7 @@ def test_change_of_users_under_the_fence_of_etcd35_is_not_copied(
     assert keys_at(standby, user="root")
 
 
+@pytest.mark.soak_except("rusd")
 def test_calls_do_not_wait_for_the_snapshot_after_a_change_of_users(
     lab: Lab, source: Member
 ) -> None:
@@ -259,6 +260,7 @@ def _error_with_token(member: Member, token: list[tuple[str, str]], request: Mes
     return ""
 
 
+@pytest.mark.soak_except("rusd")
 def test_token_from_before_a_password_change_forwards_nothing(lab: Lab, source: Member) -> None:
     lease = grant(source)
     enable_auth(source)

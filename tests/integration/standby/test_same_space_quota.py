@@ -42,6 +42,7 @@ def size_of(member: Member) -> int:
     return int(call(member, rpc.StatusRequest()).dbSize)
 
 
+@pytest.mark.soak_except("two values fill four pages")
 @pytest.mark.parametrize(
     "shape",
     [

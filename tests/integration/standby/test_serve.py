@@ -143,6 +143,7 @@ def _is_ready(member: Member) -> bool:
         return False
 
 
+@pytest.mark.soak
 def test_leader_without_a_route_to_the_source_steps_down_and_is_not_ready(
     lab: Lab, etcd: Member
 ) -> None:

@@ -27,6 +27,7 @@ _SENT_BYTES = "etcd_network_client_grpc_sent_bytes_total"
 _WATCH_RESPONSES = 'grpc_server_msg_sent_total{grpc_method="Watch"'
 
 
+@pytest.mark.soak_except("lease")
 @pytest.mark.parametrize("cause", ["delete", "lease", "backlog"])
 def test_large_revision_is_sent_once_and_without_fragments(
     lab: Lab, etcd: Member, cause: str

@@ -5,6 +5,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from threading import Event
 
+import pytest
+
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2 as pb
 from tests.support.cluster.calls import CONVERGENCE_TIMEOUT_S
@@ -60,6 +62,7 @@ def _outlast(member: Member, ttl: int) -> None:
     _wait_for_expiry(member, "timer")
 
 
+@pytest.mark.soak
 def test_promotion_is_refused_only_for_leases_that_are_renewed_on_etcd(
     lab: Lab, etcd: Member
 ) -> None:
@@ -92,6 +95,7 @@ def test_election_on_etcd_is_not_taken_for_a_renewal(lab: Lab, etcd: Member) -> 
     assert "event-key" not in error
 
 
+@pytest.mark.soak
 def test_lease_expires_only_once_it_has_on_the_fenced_etcd(lab: Lab, etcd: Member) -> None:
     standby = lab.standby(etcd)
     command = ("standby", "promote", "--yes", f"--endpoints={standby.endpoint}")
@@ -114,6 +118,7 @@ def test_lease_expires_only_once_it_has_on_the_fenced_etcd(lab: Lab, etcd: Membe
     assert not wait_status(standby, lambda x: not x.state.inherited_leases_index).problem
 
 
+@pytest.mark.soak
 def test_lease_expires_if_the_former_source_has_revoked_it(lab: Lab, etcd: Member) -> None:
     standby = lab.standby(etcd)
     with _holding(etcd, "lock") as lease:
@@ -124,6 +129,7 @@ def test_lease_expires_if_the_former_source_has_revoked_it(lab: Lab, etcd: Membe
     _wait_for_expiry(standby, "lock")
 
 
+@pytest.mark.soak
 def test_client_that_stays_on_rusd_keeps_its_lock_after_a_promotion(lab: Lab) -> None:
     source = lab.member(rusd_command()).start()
     standby = lab.standby(source)

@@ -189,6 +189,7 @@ def test_promotion_is_aborted_if_an_alarm_lifts_the_fence(
         assert call(standby, pb.StatusRequest()).state.phase == pb.FOLLOWING
 
 
+@pytest.mark.soak
 def test_lease_that_is_granted_again_before_the_fence_has_its_new_ttl(
     lab: Lab, etcd: Member
 ) -> None:
@@ -215,6 +216,7 @@ def _grant_many(member: Member, ttl: int) -> range:
     return leases
 
 
+@pytest.mark.soak
 def test_many_long_leases_are_checked_after_writes_have_resumed(lab: Lab, etcd: Member) -> None:
     _grant_many(etcd, 300)
     lease = grant(etcd, 300)
@@ -269,6 +271,7 @@ def test_forced_promotion_invalidates_caches_and_keeps_leases(lab: Lab, etcd: Me
     assert [kv.key for kv in keys_at(standby)] == [b"kept", b"leased", b"new"]
 
 
+@pytest.mark.soak_except("rusd")
 @pytest.mark.parametrize("kind", ["etcd", "rusd"])
 def test_forced_promotion_fences_the_source_when_it_returns(
     lab: Lab, etcd: Member, kind: str

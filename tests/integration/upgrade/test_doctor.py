@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+
 from tests.integration.cluster.test_doctor import doctor_when_responsive, wait_for_verdicts
 from tests.integration.upgrade.test_finalization import restart_with
 from tests.support.members import running_cluster, running_member, rusd_command
@@ -9,6 +11,7 @@ from tests.support.programs import run_command
 from tests.support.upgrade.next_release import Command
 
 
+@pytest.mark.soak
 def test_doctor_does_not_pass_checks_that_an_older_member_lacks(
     next_release: Command, tmp_path: Path
 ) -> None:

@@ -90,6 +90,7 @@ def test_new_entry_kind_is_gated_until_upgrade_is_finalized(
         assert read_value(cluster.members[0]) == b"value"
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("kind", CHANGES)
 def test_ungated_change_fails_the_feature_level_test(tmp_path: Path, kind: str) -> None:
     build_next_release(tmp_path, CHANGES[kind], is_gated=False)

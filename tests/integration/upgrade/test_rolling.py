@@ -124,6 +124,7 @@ def test_upgrade_with_a_member_down_only_delays_clients(
         run_under_load(cluster, etcdctl, work, outage=5.0)
 
 
+@pytest.mark.soak
 def test_wiped_member_rejoins_a_mixed_version_cluster(
     tmp_path: Path, next_release: Command
 ) -> None:
@@ -146,6 +147,7 @@ def test_wiped_member_rejoins_a_mixed_version_cluster(
         wait_hashes_agree(cluster)
 
 
+@pytest.mark.soak
 def test_previous_version_installs_a_snapshot_from_an_upgraded_member(
     tmp_path: Path, next_release: Command
 ) -> None:

@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+
 from rusd.pb import rpc_pb2 as rpc
 from tests.support.compat.backup_versions import call_ok
 from tests.support.members import Member, rusd_command
@@ -14,6 +16,7 @@ compaction.
 _PUT_COUNT = 90
 
 
+@pytest.mark.soak
 def test_compacted_sst_files_survive_upgrade_and_rollback(
     next_release: Command, tmp_path: Path
 ) -> None:
@@ -40,6 +43,7 @@ def test_compacted_sst_files_survive_upgrade_and_rollback(
         member.close()
 
 
+@pytest.mark.soak
 def test_values_of_all_sizes_survive_upgrade_and_rollback(
     next_release: Command, tmp_path: Path
 ) -> None:

@@ -38,6 +38,7 @@ _REGRESSION_SEEDS = {
 """Seeds that once failed because of a bug in the core or the simulator, with the cause."""
 
 
+@pytest.mark.soak
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_fresh_seeds_violate_no_invariant(

@@ -62,6 +62,7 @@ def delete_all(member):
     call_member(member, rpc.DeleteRangeRequest(key=b"\0", range_end=b"\0"), rpc.DeleteRangeResponse)
 
 
+@pytest.mark.soak
 @pytest.mark.slow
 def test_hint_of_history_restores_exactly_its_key(member, tmp_path):
     for key in NAMES:

@@ -159,6 +159,7 @@ class Comparison:
                 self._subject.restore_snapshot(received.keyspace, received.lessor)
 
 
+@pytest.mark.soak_except("leases-few seeds", "expiry-few seeds", "standby-few seeds")
 @pytest.mark.parametrize(
     "seeds",
     [

@@ -142,6 +142,7 @@ def test_checkpoint_works_without_hard_links(
         assert stored_batches(tables) == (0, [1, 1, 1])
 
 
+@pytest.mark.soak
 @pytest.mark.slow
 def test_checkpoint_is_consistent_during_writes_and_compactions(
     engine: Engine, tmp_path: Path

@@ -124,6 +124,7 @@ def test_fork_server_exits_without_output(pytester: pytest.Pytester) -> None:
         assert (ended.ret, ended.outlines, ended.errlines) == (0, [], [])
 
 
+@pytest.mark.soak
 @pytest.mark.slow
 def test_documentation_examples_pass(pytester: pytest.Pytester) -> None:
     page = (Path(__file__).parents[3] / "docs" / "python" / "client.md").read_text()
@@ -135,6 +136,7 @@ def test_documentation_examples_pass(pytester: pytest.Pytester) -> None:
     pytester.run(sys.executable, "-m", "pytest", timeout=100).assert_outcomes(passed=5)
 
 
+@pytest.mark.soak
 @pytest.mark.slow
 def test_concurrent_sessions_do_not_interfere(pytester: pytest.Pytester) -> None:
     """This is how pytest-xdist runs its workers."""

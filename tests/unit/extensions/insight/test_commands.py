@@ -318,6 +318,7 @@ def test_du_and_top_group_by_prefix(member: Member, client: CtlClient) -> None:
     wait_for(top_matches_the_load, TIMEOUT_S, "counts that match the load")
 
 
+@pytest.mark.soak
 @pytest.mark.slow
 def test_restore_by_time_fails_with_a_wrong_clock_and_works_after_its_correction(
     tmp_path: Path,
