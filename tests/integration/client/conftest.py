@@ -30,7 +30,7 @@ _namespaces: Final = (f"test{number}/" for number in itertools.count())
     params=[
         "rusd",
         pytest.param("etcd-3.7", marks=pytest.mark.slow),
-        pytest.param("etcd-3.5", marks=pytest.mark.soak),
+        pytest.param("etcd-3.5", marks=[pytest.mark.slow, pytest.mark.soak]),
     ],
 )
 def command(request: pytest.FixtureRequest) -> tuple[str, ...]:
