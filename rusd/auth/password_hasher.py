@@ -12,15 +12,15 @@ A login that is abandoned earlier has never been looked up, and tells its caller
 A sustained flood of wrong passwords gets only a small share of contended CPU time (see
 `rusd.auth.bcrypt_worker`).
 
-bcrypt does not run on threads of the member, which would either starve or delay the event loop. A
-remembered password is an HMAC that also covers the stored hash, so no entry can go stale.
+bcrypt does not run on threads of the member, which would either starve or delay the event loop.
+`rusd.maintenance.password_sharing` passes the remembered passwords on to the other voters.
 """
 
 import asyncio
 import hmac
 import json
-import secrets
 from collections import deque
+from collections.abc import Callable
 from contextlib import closing, suppress
 from itertools import count
 from typing import Any, Final, NamedTuple, cast
@@ -42,6 +42,18 @@ class LoginSource(NamedTuple):
     """The client's address. Clients behind one gateway share it."""
     user: str
     """The user name. It is empty for every unknown user, so that guessing names gains no share."""
+
+
+class VerifiedPassword(NamedTuple):
+    """A password together with the stored hash that it is checked against.
+
+    bcrypt's result depends on nothing else. A changed password has another stored hash, so a
+    remembered result cannot go stale.
+    """
+
+    hashed: bytes
+    digest: bytes
+    """The password's HMAC-SHA-256, with `hashed` as the key. It allows fast guessing."""
 
 
 MIN_BCRYPT_COST: Final = 4
@@ -69,8 +81,8 @@ class _HashJob(NamedTuple):
     job_id: int
     line: bytes
     source: LoginSource
-    cache_key: bytes | None
-    """The key of a login's password in the cache, or None if the job must run bcrypt."""
+    candidate: VerifiedPassword | None
+    """What the cache has if a login's password is right, or None if the job must run bcrypt."""
 
 
 class PasswordHasher:
@@ -90,9 +102,10 @@ class PasswordHasher:
         self._login_jobs: FairQueue[_HashJob] = FairQueue()
         self._running_jobs: dict[int, _HashJob] = {}
         """The jobs that the worker process has, by job ID. Their callers may have left."""
-        self._cache_secret = secrets.token_bytes(32)
-        self._matches: TokenCache[None] = TokenCache()
-        """The cache keys of the passwords that bcrypt has accepted."""
+        self.verified: dict[str, VerifiedPassword] = {}
+        """The cache: by user, the last password that bcrypt has accepted."""
+        self.on_verified: list[Callable[[str], None]] = []
+        """Called with the user whose password bcrypt has added to `verified`."""
         self._failing_sources: TokenCache[None] = TokenCache()
         """The login sources whose last password was wrong. Their logins bypass the cache, so that a
         guesser waits for a whole hash even when a guess is right.
@@ -130,19 +143,9 @@ class PasswordHasher:
         # As in etcd, a login may have a longer password, whose excess bytes are ignored.
         encoded = password.encode()[:MAX_PASSWORD_BYTES]
         hashed = hashed or self._dummy_hash
-        cache_key = self._cache_key(encoded, hashed) if use_cache else None
-        return cast(bool, await self._submit(source, encoded, hashed.decode(), cache_key))
-
-    def _cache_key(self, password: bytes, hashed: bytes) -> bytes:
-        """Returns the cache key for a password and the stored hash that it is checked against.
-
-        bcrypt's result depends on nothing else. A changed password has another stored hash, so a
-        cache entry never needs to be invalidated.
-        """
-        # Prefix the hash with its length. Otherwise a different hash and password could concatenate
-        # to the same bytes, and share a cache entry.
-        message = b"%d:%b%b" % (len(hashed), hashed, password)
-        return hmac.digest(self._cache_secret, message, "sha256")
+        digest = hmac.digest(hashed, encoded, "sha256")
+        candidate = VerifiedPassword(hashed, digest) if use_cache else None
+        return cast(bool, await self._submit(source, encoded, hashed.decode(), candidate))
 
     def stop(self) -> None:
         """Terminates the worker process, and cancels all waiting callers."""
@@ -158,12 +161,12 @@ class PasswordHasher:
         source: LoginSource | None,
         password: bytes,
         hash_or_cost: str | int,
-        cache_key: bytes | None = None,
+        candidate: VerifiedPassword | None = None,
     ) -> object:
         """Queues a job and awaits its result. `source` is None for a password that is being set."""
         job_id = next(self._job_ids)
         line = json.dumps([job_id, password.hex(), hash_or_cost]).encode() + b"\n"
-        job = _HashJob(job_id, line, source or _ADMIN_SOURCE, cache_key)
+        job = _HashJob(job_id, line, source or _ADMIN_SOURCE, candidate)
         if source is None:
             self._admin_jobs.append(job)
         else:
@@ -216,7 +219,7 @@ class PasswordHasher:
             if future is None or future.done():
                 continue  # the caller was cancelled
             is_failing = str(job.source) in self._failing_sources.entries
-            if not is_failing and job.cache_key in self._matches.entries:
+            if not is_failing and self._is_remembered(job):
                 self._login_jobs.charge(job.source, _CACHE_HIT_COST_S)
                 self._recent_cache_hits += 1
                 future.get_loop().call_soon(self._end_cache_hit)
@@ -226,6 +229,15 @@ class PasswordHasher:
                 self._idle_threads -= 1
                 self._running_jobs[job.job_id] = job
                 self._worker_input.write(job.line)
+
+    def _is_remembered(self, job: _HashJob) -> bool:
+        known = self.verified.get(job.source.user)
+        return (
+            known is not None
+            and job.candidate is not None
+            and known.hashed == job.candidate.hashed
+            and hmac.compare_digest(known.digest, job.candidate.digest)
+        )
 
     def _end_cache_hit(self) -> None:
         self._recent_cache_hits -= 1
@@ -259,8 +271,10 @@ class PasswordHasher:
             self._login_jobs.charge(job.source, _FAILURE_COST_S)
             return
         self._failing_sources.entries.pop(str(job.source), None)
-        if job.cache_key is not None and job.cache_key not in self._matches.entries:
-            self._matches.add(job.cache_key, None)
+        if job.candidate is not None and not self._is_remembered(job):
+            self.verified[job.source.user] = job.candidate
+            for callback in self.on_verified:
+                callback(job.source.user)
 
     def _fail_all(self, error: OSError) -> None:
         """Fails all waiting callers. The next job starts a new worker process."""

@@ -1,11 +1,11 @@
-"""A cache of what has been verified about auth tokens or passwords, with a bound in bytes."""
+"""A cache of what has been verified about auth tokens or logins, with a bound in bytes."""
 
 from typing import Final, Generic, TypeVar
 
 T = TypeVar("T")
 
 _MAX_BYTES: Final = 8 << 20
-"""Enough for 7,000 JWTs with a 2048-bit RSA signature, or 20,000 simple tokens or passwords."""
+"""Enough for 7,000 JWTs with a 2048-bit RSA signature, or 20,000 simple tokens."""
 _ENTRY_OVERHEAD_BYTES: Final = 300
 
 

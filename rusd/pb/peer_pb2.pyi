@@ -222,3 +222,19 @@ class KeysHashResponse(_message.Message):
     hash: int
     is_witness: bool
     def __init__(self, hash: _Optional[int] = ..., is_witness: _Optional[bool] = ...) -> None: ...
+
+class SharedPasswords(_message.Message):
+    __slots__ = ("passwords",)
+    PASSWORDS_FIELD_NUMBER: _ClassVar[int]
+    passwords: _containers.RepeatedCompositeFieldContainer[SharedPassword]
+    def __init__(self, passwords: _Optional[_Iterable[_Union[SharedPassword, _Mapping]]] = ...) -> None: ...
+
+class SharedPassword(_message.Message):
+    __slots__ = ("user", "hashed", "digest")
+    USER_FIELD_NUMBER: _ClassVar[int]
+    HASHED_FIELD_NUMBER: _ClassVar[int]
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
+    user: str
+    hashed: bytes
+    digest: bytes
+    def __init__(self, user: _Optional[str] = ..., hashed: _Optional[bytes] = ..., digest: _Optional[bytes] = ...) -> None: ...

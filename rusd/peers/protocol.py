@@ -173,6 +173,8 @@ class PeerMethod(IntEnum):
     """Returns a hash of the member's keys at a revision, computed at a slow pace (`peer.proto`)."""
     PKI_SYNC = 25
     """Merges the CAs and revocations of members that have `--pki-dir` (`pki.proto`)."""
+    SHARE_PASSWORDS = 26
+    """Tells a voter which passwords bcrypt has accepted (`peer.proto`)."""
 
 
 STRANGER_METHODS: Final = frozenset((PeerMethod.PROBE, PeerMethod.TOKEN, PeerMethod.REJOIN))

@@ -361,6 +361,19 @@ class PeerTransport:
             return None
         return max(control_at, bulk_at, inbound.connected_at)
 
+    def is_callee_certified(self, member: int) -> bool:
+        """Returns whether a call to `member` would now go over TLS, to a server whose certificate
+        this member has verified for the dialed name.
+        """
+        peer = self._peers.get(member)
+        connection = None if peer is None else peer.control.connection
+        return connection is not None and not connection.is_reverse and _is_certified(connection)
+
+    def is_caller_certified(self, member: int) -> bool:
+        """Returns whether the calls of `member` arrive over TLS, with a verified certificate."""
+        inbound = self._acceptor.links.get((member, ConnectionType.CONTROL))
+        return inbound is not None and _is_certified(inbound.connection)
+
     async def stop(self) -> None:
         """Closes all connections, allowing one second for queued messages to be sent."""
         if self._stopped:
@@ -484,3 +497,8 @@ class PeerTransport:
                     "listens-at": [join_host_port(*address) for address in self.addresses],
                 },
             )
+
+
+def _is_certified(connection: PeerConnection) -> bool:
+    evidence = connection.evidence
+    return evidence.has_certificate and not evidence.is_stranger

@@ -51,6 +51,11 @@ FEATURE_MIN_LEVELS: Final[Mapping[str, int]] = {
     "entry SETTING": 4,
     "entry LOG_OUT": 4,
     "rule LOGIN_TIME_LEVEL": 4,
+    "call SHARE_PASSWORDS": 4,
+    "field rusdpeer.SharedPasswords.passwords": 4,
+    "field rusdpeer.SharedPassword.user": 4,
+    "field rusdpeer.SharedPassword.hashed": 4,
+    "field rusdpeer.SharedPassword.digest": 4,
     # `rusd recover` writes these two fields at any level, because it forces a new cluster.
     "field rusdmembership.Resolution.recovery_time_us": 4,
     "field rusdmembership.Superseded.is_recovery": 4,

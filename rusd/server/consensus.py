@@ -108,6 +108,8 @@ class Consensus:
         """Called with the ID of a peer that has rejected a connection because this member was
         removed from the cluster.
         """
+        self.on_peer_connected: list[Callable[[int], None]] = []
+        """Called with the ID of a member that has become reachable."""
         self.credentials = CredentialHooks()
         self.availability: RoleAvailability = PrimaryAvailability(storage.role)
         timeout_s = limits.request_timeout_s
@@ -482,6 +484,8 @@ class Consensus:
         self.replica.report_member_connected(member)
         self.links.probe_now(member)
         self._key_recorder.check_soon()
+        for callback in self.on_peer_connected:
+            callback(member)
 
     def _on_rejected_as_removed(self, member: int) -> None:
         for callback in self.on_rejected_as_removed:

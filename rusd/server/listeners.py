@@ -80,6 +80,7 @@ class Listeners:
                 tls=tls,
                 status=services.cluster_status,
                 prefix_quotas=services.prefix_quotas,
+                password_hasher=services.password_hasher,
                 follow_memory_limit=services.follow_memory_limit,
             )
         )

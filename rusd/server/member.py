@@ -142,7 +142,7 @@ class Member:
 
     def add_listener_jobs(self, listeners: ListenerParts) -> None:
         """Creates the jobs that need the member's listeners. Call it before `start`."""
-        self.jobs.list_listener_jobs(listeners)
+        self.jobs.list_listener_jobs(listeners, self.consensus)
         # The list is changed in place, because the status service already has it.
         self.diagnostics[:] = self._finding_sources()
 

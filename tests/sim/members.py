@@ -213,7 +213,7 @@ class _ClientConnection:
 
 
 async def _run_bcrypt(
-    _source: object, password: bytes, hash_or_cost: str | int, _cache_key: object = None
+    _source: object, password: bytes, hash_or_cost: str | int, _candidate: object = None
 ) -> object:
     """Replaces the worker process of `PasswordHasher`, which does not run in simulated time."""
     if isinstance(hash_or_cost, int):

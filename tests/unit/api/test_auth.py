@@ -335,7 +335,7 @@ async def test_login_overtakes_another_users_flood_of_signatures(tmp_path: Path)
         try:
             await until(lambda: signed and not passwords._futures, "the flood is checked")
             logins.append(asyncio.ensure_future(service.log_in("root", "root")))
-            await until(lambda: len(passwords._matches.entries) == 2, "root's login is checked")
+            await until(lambda: len(passwords.verified) == 2, "root's login is checked")
             await until(lambda: not passwords._futures, "root's login waits for its signature")
         finally:
             may_sign.set()

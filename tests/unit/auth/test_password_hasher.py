@@ -13,7 +13,6 @@ from unittest.mock import patch
 import bcrypt
 import pytest
 
-from rusd.auth import token_cache
 from rusd.auth.bcrypt_worker import THREAD_COUNT
 from rusd.auth.errors import PasswordTooLongError
 from rusd.auth.password_hasher import (
@@ -182,7 +181,7 @@ async def test_password_is_remembered_although_its_caller_has_left() -> None:
             login.cancel()
             await asyncio.wait([login])
         assert not await hasher.verify("y", hashed, ANN)
-        assert len(hasher._matches.entries) == 1
+        assert list(hasher.verified) == ["ann"]
 
 
 async def test_abandoned_guesses_are_tested_no_faster_than_bcrypt_runs() -> None:
@@ -217,20 +216,20 @@ async def test_cache_agrees_with_bcrypt() -> None:
             assert await hasher.verify(password, hashed, source) == expected, password
 
 
-def test_cache_key_is_unambiguous_and_differs_between_processes() -> None:
+async def test_remembered_password_counts_only_for_its_own_hash() -> None:
     """CVE-2022-46146 was a cache whose key could be split in several ways."""
-    key = PasswordHasher()._cache_key
-    assert key(b"bc", b"a") != key(b"c", b"ab")
-    assert key(b"a", b"bc") != key(b"ab", b"c")
-    assert key(b"a", b"b") != PasswordHasher()._cache_key(b"a", b"b")
-
-
-async def test_password_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(token_cache, "_MAX_BYTES", 1000)
     async with started_hasher() as hasher:
-        for _ in range(5):
-            assert await hasher.verify("x", await hasher.hash("x"), ANN)
-            assert 1 <= len(hasher._matches.entries) <= 2
+        hashed = await hasher.hash("x")
+        assert await hasher.verify("x", hashed, ANN)
+        # HMAC pads its key with zeros, so this other hash gives the same digest.
+        assert not await is_remembered(hasher, "x", hashed + b"\0")
+
+
+async def test_password_cache_has_one_entry_for_each_user() -> None:
+    async with started_hasher() as hasher:
+        for source in (ANN, GUESSER, BOB, ANN, BOB):
+            assert await hasher.verify("x", await hasher.hash("x"), source)
+        assert sorted(hasher.verified) == ["ann", "bob"]
 
 
 @pytest.mark.medium
