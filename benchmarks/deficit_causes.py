@@ -30,8 +30,8 @@ DEFICIT_CAUSES: Final = {
     "fleet-watch": _UNBATCHED,
     **dict.fromkeys(
         ("logins-users-wait", "logins-users-failed"),
-        "Probably bcrypt: a restarted member hashes each user's password again. Calls wait for "
-        "those hashes, and time out after 5 s.",
+        "Calls waited for bcrypt, because the measured commit neither kept tokens through a "
+        "restart nor shared verified passwords.",
     ),
     "resume-cpu": "Each watcher takes a step for each batch of past events.",
     "resume-wait": "New connections share the event loop with the catch-up.",
@@ -42,8 +42,8 @@ DEFICIT_CAUSES: Final = {
     ),
     **dict.fromkeys(
         ("p99-quiet", "worst-quiet"),
-        "Probably the periodic jobs, which wake together every second and then delay the requests "
-        "for some milliseconds.",
+        "The periodic jobs wake together every second, and take 1 to 3 ms of CPU time, during "
+        "which requests wait.",
     ),
     **dict.fromkeys(("delay-p50", "worst-compact"), "Unknown."),
     "restart-all": (

@@ -1,6 +1,6 @@
 """The rows of the benchmark table, each with rusd's performance goal."""
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Final, Literal
 
@@ -288,28 +288,32 @@ FLEET: tuple[BenchmarkRow, ...] = (
 )
 
 LOGIN_LIMIT_S: Final = 30.0
-LOGIN_FLEETS: Final = {"logins-600": (600, 1), "logins-2000": (2000, 1), "logins-users": (200, 200)}
+LOGIN_FLEETS: Final = {
+    "logins-600": (600, 1),
+    "logins-2000": (2000, 1),
+    "logins-users": (200, 200),
+    "logins-many-users": (1000, 1000),
+}
 """The numbers of clients and of users."""
-RESTARTED_FLEETS: Final = ("logins-600", "logins-users")
-"""The fleets that also go through a rolling restart."""
+STARTED_FLEETS: Final = ("logins-600", "logins-2000", "logins-users")
+"""The fleets that go through a cold start. Hashing 1,000 passwords exceeds the limit."""
+RESTARTED_FLEETS: Final = ("logins-600", "logins-users", "logins-many-users")
+"""The fleets that go through a rolling restart."""
 
 
-def _login_fleet_rows(name: str, clients: int, users: int) -> tuple[BenchmarkRow, ...]:
-    fleet = f"{clients:,} clients with {'one password' if users == 1 else f'{users} users'}"
-    restart = f"Rolling restart, {fleet}"
-    none = AbsoluteGoal(1, "") if users == 1 else None
-    parity = RatioGoal(1.0)
-    start = BenchmarkRow(
-        f"{name}-start", f"Cold start, {fleet}", "s", parity, "less", LOGIN_LIMIT_S
-    )
-    if name not in RESTARTED_FLEETS:
-        return (start,)
-    return (
-        start,
-        BenchmarkRow(f"{name}-wait", f"{restart}: longest wait", "s", None, "less", LOGIN_LIMIT_S),
-        _cost_row(f"{name}-failed", f"{restart}: failed calls", "", none),
-        _cost_row(f"{name}-lost", f"{restart}: lost leases", "", none),
-    )
+def _login_fleet_rows(name: str, clients: int, users: int) -> Iterator[BenchmarkRow]:
+    fleet = f"{clients:,} clients with {'one password' if users == 1 else f'{users:,} users'}"
+    if name in STARTED_FLEETS:
+        title = f"Cold start, {fleet}"
+        yield BenchmarkRow(f"{name}-start", title, "s", RatioGoal(1.0), "less", LOGIN_LIMIT_S)
+    if name in RESTARTED_FLEETS:
+        restart = f"Rolling restart, {fleet}"
+        none = AbsoluteGoal(1, "")
+        half = RatioGoal(2.0) if name == "logins-users" else None
+        title = f"{restart}: longest wait"
+        yield BenchmarkRow(f"{name}-wait", title, "s", half, "less", LOGIN_LIMIT_S)
+        yield _cost_row(f"{name}-failed", f"{restart}: failed calls", "", none)
+        yield _cost_row(f"{name}-lost", f"{restart}: lost leases", "", none)
 
 
 LOGINS: tuple[BenchmarkRow, ...] = (

@@ -15,7 +15,7 @@ from typing import Final
 
 from benchmarks.everyday import load_command
 from benchmarks.fleet import configure_members
-from benchmarks.goals import LOGIN_FLEETS, LOGIN_LIMIT_S, RESTARTED_FLEETS
+from benchmarks.goals import LOGIN_FLEETS, LOGIN_LIMIT_S, RESTARTED_FLEETS, STARTED_FLEETS
 from benchmarks.load import LoadError
 from benchmarks.testbed import BenchmarkTestbed, Measure, Workload, WorkloadGroup, no_data
 from rusd.runtime.fd_limit import raise_limit
@@ -98,7 +98,7 @@ GROUPS: tuple[WorkloadGroup, ...] = (
         _group(name, figures, partial(_measure_fleet, name, load))
         for name in LOGIN_FLEETS
         for load, figures in (("start", ("start",)), ("restart", ("wait", "failed", "lost")))
-        if load == "start" or name in RESTARTED_FLEETS
+        if name in (STARTED_FLEETS if load == "start" else RESTARTED_FLEETS)
     ),
     _group("logins-each", ("rate", "p50", "p99"), _measure_login_for_each_put),
 )
