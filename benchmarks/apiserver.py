@@ -1,6 +1,7 @@
 """Measures the CPU time of three members with TLS under a real Kubernetes control plane."""
 
 from contextlib import closing
+from dataclasses import replace
 
 from benchmarks.load import command_output
 from benchmarks.testbed import BenchmarkTestbed, WorkloadGroup, no_data, single_row
@@ -12,11 +13,12 @@ from tests.support.certificates import Certificates
 from tests.support.members import Cluster
 
 
-def require_mutual_tls(testbed: BenchmarkTestbed) -> None:
+def require_mutual_tls(testbed: BenchmarkTestbed, *, names_peers: bool = False) -> None:
     """Replaces the members with three that require certificates from clients and peers."""
     first = testbed.member
     directory = testbed.member.directory
     certificates = Certificates.generate(directory / "certificates")
+    certificates = replace(certificates, names_peers=names_peers)
     testbed.members = Cluster(first.command, directory, 3, first.flags, certificates).members
 
 

@@ -11,9 +11,9 @@ from benchmarks.workloads import put_one_key
 _CALLERS = 200
 
 
-def configure_members(testbed: BenchmarkTestbed) -> None:
+def configure_members(testbed: BenchmarkTestbed, *, names_peers: bool = False) -> None:
     """Requires mutual TLS, and gives gRPC a port of its own, which is etcd's faster mode."""
-    require_mutual_tls(testbed)
+    require_mutual_tls(testbed, names_peers=names_peers)
     for member in testbed.members:
         member.separate_http_port()
 

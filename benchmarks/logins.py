@@ -88,7 +88,7 @@ def _group(name: str, figures: tuple[str, ...], measure: Measure) -> WorkloadGro
         no_data,
         (Workload(rows, measure, meters_cpu=False),),
         members=3,
-        configure=configure_members,
+        configure=partial(configure_members, names_peers=True),
         rounds=lambda _: 1,
     )
 

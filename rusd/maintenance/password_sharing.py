@@ -13,9 +13,11 @@ can log in. These invariants therefore hold:
 1. It is only in memory: never in a file, a log line, the Raft log or a snapshot.
 2. It goes only from a voter to a voter, while peers must prove that they are members. Both sides
    first wait for a linearizable read, so neither overlooks a removal.
-3. It goes only over TLS, and each side has verified the other's certificate.
+3. It goes only over TLS, and each side has verified that the other has a member's certificate.
 4. It counts only for the stored hash that it names. It is erased when its user is deleted or gets
-   another password, and is not accepted afterwards.
+   another password, or authentication is disabled, and is not accepted afterwards.
+5. A member's removal erases all of them, because that member may have forged one, which the others
+   have passed on. Those that were sent before the removal are not accepted afterwards.
 
 A received password is looked up like a member's own, so a wrong guess still costs a hash
 (`rusd.auth.password_hasher`).
@@ -39,6 +41,7 @@ _SHARE: Final = PeerRpc(PeerMethod.SHARE_PASSWORDS, SharedPasswords, Empty)
 _MIN_LEVEL: Final = FEATURE_MIN_LEVELS["call SHARE_PASSWORDS"]
 _BATCH_BYTES: Final = 64 << 10
 """About 600 passwords, which take a millisecond or two to encode."""
+_DIGEST_BYTES: Final = 32
 _CALL_TIMEOUT_S: Final = 5.0
 _RETRY_DELAY_S: Final = 0.5
 
@@ -54,9 +57,11 @@ class PasswordSharer(MemberJob):
         self._senders: dict[int, asyncio.Task[None]] = {}
         """Each recipient has its own task, so a slow one delays no other."""
         self._is_running = False
+        self._removal_count = len(self._membership.removed)
         hasher.on_verified.append(self._on_verified)
         self._auth.on_user_invalidated.append(self._forget)
-        self._replica.on_conf_change.append(self._start_senders)
+        self._auth.on_change.append(self._on_auth_change)
+        self._replica.on_conf_change.append(self._on_conf_change)
         self._feature_level.on_change.append(self._start_senders)
         _SHARE.serve(self._peers, self._receive)
 
@@ -86,13 +91,27 @@ class PasswordSharer(MemberJob):
     def _forget(self, user: str) -> None:
         self._verified.pop(user, None)
 
+    def _on_auth_change(self) -> None:
+        if not self._auth.enabled:
+            self._verified.clear()
+
+    def _on_conf_change(self) -> None:
+        # Safety: a password that a removed member has vouched for must not outlast it.
+        if self._removal_count != len(self._membership.removed):
+            self._removal_count = len(self._membership.removed)
+            self._verified.clear()
+        self._start_senders()
+
     def _is_current(self, user: str, hashed: bytes) -> bool:
         found = self._auth.find_user(user)
-        return found is not None and found.password == hashed
+        return self._auth.enabled and found is not None and found.password == hashed
 
     def _may_share_with(self, member: int) -> bool:
         # Safety: while keys are not required, any process with a certificate could pose as a voter.
         if self._feature_level.number < _MIN_LEVEL or not self._keys.is_required:
+            return False
+        # Safety: an application with a certificate of the same CA could relay a member's proof.
+        if not self._keys.certificates_identify_members():
             return False
         voters = {each.ID for each in self._membership.voters}
         # Safety: a learner or a removed member must neither get a password nor vouch for one.
@@ -129,7 +148,7 @@ class PasswordSharer(MemberJob):
             return False
         # Nothing may wait between that check and the call, or the link could be replaced.
         unsent = self._unsent.get(member, set())
-        batch = SharedPasswords()
+        batch = SharedPasswords(removal_count=self._removal_count)
         size_bytes = 0
         while unsent and size_bytes < _BATCH_BYTES:
             user = unsent.pop()
@@ -143,8 +162,13 @@ class PasswordSharer(MemberJob):
 
     async def _receive(self, member: int, batch: SharedPasswords) -> Empty:
         """Ignores what this member may not accept, because an error would make the sender retry."""
+        if any(len(each.digest) != _DIGEST_BYTES for each in batch.passwords):
+            raise PeerCallError("a password's digest has the wrong length")
         if not await self._has_caught_up():
             raise PeerCallError("this member has no quorum")
+        # Safety: a batch from before a removal may have what the removed member has forged.
+        if batch.removal_count != self._removal_count:
+            return Empty()
         # Safety: a forged digest would let its author log in with a password of their choice.
         if self._peers.is_caller_certified(member) and self._may_share_with(member):
             for each in batch.passwords:

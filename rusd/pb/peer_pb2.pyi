@@ -224,10 +224,12 @@ class KeysHashResponse(_message.Message):
     def __init__(self, hash: _Optional[int] = ..., is_witness: _Optional[bool] = ...) -> None: ...
 
 class SharedPasswords(_message.Message):
-    __slots__ = ("passwords",)
+    __slots__ = ("passwords", "removal_count")
     PASSWORDS_FIELD_NUMBER: _ClassVar[int]
+    REMOVAL_COUNT_FIELD_NUMBER: _ClassVar[int]
     passwords: _containers.RepeatedCompositeFieldContainer[SharedPassword]
-    def __init__(self, passwords: _Optional[_Iterable[_Union[SharedPassword, _Mapping]]] = ...) -> None: ...
+    removal_count: int
+    def __init__(self, passwords: _Optional[_Iterable[_Union[SharedPassword, _Mapping]]] = ..., removal_count: _Optional[int] = ...) -> None: ...
 
 class SharedPassword(_message.Message):
     __slots__ = ("user", "hashed", "digest")

@@ -53,6 +53,7 @@ FEATURE_MIN_LEVELS: Final[Mapping[str, int]] = {
     "rule LOGIN_TIME_LEVEL": 4,
     "call SHARE_PASSWORDS": 4,
     "field rusdpeer.SharedPasswords.passwords": 4,
+    "field rusdpeer.SharedPasswords.removal_count": 4,
     "field rusdpeer.SharedPassword.user": 4,
     "field rusdpeer.SharedPassword.hashed": 4,
     "field rusdpeer.SharedPassword.digest": 4,

@@ -3,6 +3,7 @@ workers, and the tests count the hashes.
 """
 
 import asyncio
+import hmac
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
@@ -13,7 +14,7 @@ import pytest
 from google.protobuf.empty_pb2 import Empty
 
 from rusd.api import errors
-from rusd.auth.password_hasher import LoginSource
+from rusd.auth.password_hasher import LoginSource, VerifiedPassword
 from rusd.maintenance import password_sharing
 from rusd.membership.startup import StartupProcedure
 from rusd.node.environment import REAL_ENVIRONMENT
@@ -21,6 +22,7 @@ from rusd.node.identity import MemberIdentity
 from rusd.node.proposer import ProposalLimits
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.peer_pb2 import SharedPasswords
+from rusd.peers.errors import PeerCallError
 from rusd.peers.protocol import PeerMethod
 from rusd.pki.authority import CertificateAuthority
 from rusd.raft.message import MessageKind
@@ -66,14 +68,16 @@ class SharingCluster(InProcessCluster):
         """The sender and the recipient of each attempt to share passwords."""
         self.hash_count = 0
         certs = CertificateDirectory(directory, CertificateAuthority.create("ca"))
+        files = (
+            f"--peer-cert-file={certs.path('server.crt')}",
+            f"--peer-key-file={certs.path('server.key')}",
+            f"--peer-trusted-ca-file={certs.path('ca.crt')}",
+        )
         self._tls_flags = {
             "none": (),
             "unverified": ("--peer-auto-tls",),
-            "verified": (
-                f"--peer-cert-file={certs.path('server.crt')}",
-                f"--peer-key-file={certs.path('server.key')}",
-                f"--peer-trusted-ca-file={certs.path('ca.crt')}",
-            ),
+            "any of the CA": files,
+            "verified": (*files, "--peer-cert-allowed-hostname=localhost"),
         }[tls]
         if self._tls_flags:
             for row in self.member_rows.values():
@@ -227,7 +231,40 @@ async def test_changed_password_and_deleted_user_are_erased_and_do_not_return(tm
         assert cluster.holders("ann") == [1, 2, 3]
 
 
-@pytest.mark.parametrize(("tls", "level"), [("none", 4), ("unverified", 4), ("verified", 3)])
+async def test_forged_password_ends_with_a_removal_and_does_not_return(tmp_path):
+    async with sharing_cluster(tmp_path) as cluster:
+        stored = cluster[1].storage.auth_store.find_user("ann").password
+        forged = VerifiedPassword(stored, hmac.digest(stored, b"forged", "sha256"))
+        await cluster.push(3, 2, "ann", forged)
+        assert await cluster.log_in(2, "ann", "forged") == (True, 0)
+        await stop_member(cluster.members.pop(3))
+        await until(lambda: cluster[1].peers.active_since(3) is None, "it is disconnected")
+        await cluster[1].consensus.membership_changer.remove(3)
+        await cluster.wait_until_synced()
+        # This stands for a request that was on its way.
+        await cluster.push(1, 2, "ann", forged)
+        assert await cluster.log_in(2, "ann", "forged") == (False, 1)
+        assert await cluster.log_in(1, "bob") == (True, 1)
+        await until(lambda: cluster.holders("bob") == [1, 2], "the sharing goes on")
+
+
+async def test_digest_of_a_wrong_length_is_rejected_and_disabling_erases_all(tmp_path):
+    async with sharing_cluster(tmp_path) as cluster:
+        await cluster.log_in(1, "ann")
+        await cluster.settle()
+        stored = cluster[1].storage.auth_store.find_user("bob").password
+        batch = SharedPasswords(passwords=[{"user": "bob", "hashed": stored, "digest": bytes(33)}])
+        with pytest.raises(PeerCallError, match="wrong length"):
+            await cluster[2].sharer._receive(1, batch)
+        assert cluster.holders("ann") == [1, 2, 3]
+        await AuthUsers(cluster[1]).disable()
+        await cluster.wait_until_synced()
+        assert cluster.holders("ann") == []
+
+
+@pytest.mark.parametrize(
+    ("tls", "level"), [("none", 4), ("unverified", 4), ("any of the CA", 4), ("verified", 3)]
+)
 async def test_nothing_is_sent_or_accepted_without_verified_tls_and_level_4(tmp_path, tls, level):
     async with sharing_cluster(tmp_path, tls, level) as cluster:
         assert await cluster.log_in(1, "ann") == (True, 1)
