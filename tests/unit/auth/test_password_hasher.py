@@ -236,7 +236,8 @@ async def test_password_cache_has_one_entry_for_each_user() -> None:
 async def test_flood_of_remembered_logins_is_spread_over_iterations_in_fair_order() -> None:
     async with started_hasher() as hasher:
         hashed = await hasher.hash("x")
-        assert await hasher.verify("x", hashed, ANN)
+        for source in ANN, LoginSource(ANN.client, "bob"):
+            assert await hasher.verify("x", hashed, source)
         flood = start_logins(hasher, 1000, hashed, GUESSER)
         assert await start_logins(hasher, 1, hashed, BOB)[0]
         assert sum(each.done() for each in flood) < 100
