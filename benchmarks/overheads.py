@@ -281,7 +281,9 @@ def main(argv: Sequence[str] | None = None) -> None:
         headings = [_heading(each) for each in commands.values()]
         machine = dict(description(Path(scratch), None))
         rounds = product(arguments.only or _MEASUREMENTS, range(arguments.rounds), commands)
-        for name, _, server in rounds:
+        for name, number, server in rounds:
+            if name == "fill" and number:
+                continue  # A fill takes minutes, and its figure is already the worst of many.
             with tempfile.TemporaryDirectory(dir=scratch) as directory:
                 trial = Trial(server, commands[server], Path(directory), arguments)
                 for title, value in _MEASUREMENTS[name](trial):
@@ -294,7 +296,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     report = (
         f"{markdown_table(['cost', *headings], rows)}\n\n"
         f"Measured on {datetime.date.today()} at commit {machine['commit']}, in "
-        f"{arguments.rounds} round{'s' * (arguments.rounds != 1)}. Machine: "
+        f"{arguments.rounds} round{'s' * (arguments.rounds != 1)}, with one fill. Machine: "
         + "{processor}; {memory} of memory; {disk}; {Python}.".format_map(machine)
     )
     print(report)
