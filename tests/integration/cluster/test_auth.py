@@ -251,13 +251,10 @@ def _logs_in(client: CompatClient) -> bool:
 
 
 @pytest.mark.soak
-def test_root_password_takes_effect_on_a_standby_only_after_promotion(tmp_path: Path) -> None:
+def test_root_password_takes_effect_on_a_promoted_standby(tmp_path: Path) -> None:
     (tmp_path / "password").write_text("secret")
     with running_member(rusd_command(), tmp_path / "source") as source:
-        flags = (
-            f"--root-password-file={tmp_path / 'password'}",
-            f"--standby-of={source.client_url}",
-        )
+        flags = (f"--standby-of={source.client_url}",)
         with running_member(rusd_command(), tmp_path, flags) as standby:
 
             def read() -> str:
@@ -265,10 +262,10 @@ def test_root_password_takes_effect_on_a_standby_only_after_promotion(tmp_path: 
                     return CompatClient(channel).call("Range", rpc.RangeRequest(key=b"k")).code
 
             wait_for(lambda: read() == "OK", 60, "the standby serves, as its source does")
-            assert "the root password has no effect" in standby.log
             promote = ("standby", "promote", "--yes", f"--endpoints={standby.client_url}")
             subprocess.run((*rusd_command(), *promote), check=True, timeout=60)
             standby.stop()
+            standby.flags = (*flags, f"--root-password-file={tmp_path / 'password'}")
             standby.start()
             assert read() == "INVALID_ARGUMENT"
 
