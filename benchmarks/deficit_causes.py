@@ -28,11 +28,6 @@ DEFICIT_CAUSES: Final = {
     ),
     "fleet-keepalive": f"The tool opens a stream for each renewal. {_CONFIRMED}",
     "fleet-watch": _UNBATCHED,
-    **dict.fromkeys(
-        ("logins-users-wait", "logins-users-failed"),
-        "Calls waited for bcrypt, because the measured commit neither kept tokens through a "
-        "restart nor shared verified passwords.",
-    ),
     "resume-cpu": "Each watcher takes a step for each batch of past events.",
     "resume-wait": "New connections share the event loop with the catch-up.",
     "10m-disk": "A value below 1 KiB is stored twice, to save a lookup.",
