@@ -4,8 +4,8 @@ The problem. When a member stops, its clients open their streams on the others, 
 logs in before each stream. Hundreds of hashes take longer than those clients' leases last.
 
 The model. A voter sends each `VerifiedPassword` to the other voters as soon as bcrypt has accepted
-it, and all of them to a voter that connects. So each password is hashed once, for as long as any
-voter runs. No login, start or stop waits for this: a member that lacks a password runs bcrypt.
+it, and all of them to a voter that connects. So a restart needs no new hashes while another voter
+runs. No login, start or stop waits for this: a member that lacks a password runs bcrypt.
 
 An attacker who has a `VerifiedPassword` can guess that password quickly, and one who can forge it
 can log in. These invariants therefore hold:

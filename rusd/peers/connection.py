@@ -283,7 +283,7 @@ class PeerConnection(asyncio.Protocol):
         return Evidence(
             self.remote_key,
             has_certificate=self.has_verified_certificate,
-            is_stranger=self.key_status is not KeyStatus.ADMITTED,
+            is_unadmitted=self.key_status is not KeyStatus.ADMITTED,
         )
 
     # Choosing the frame handler and the limits, and pausing the connection.

@@ -591,7 +591,7 @@ class _NonMemberSession:
                 call = decode_rpc_request(payload)
                 public = call.method in self._acceptor.public_methods
                 handler = self._acceptor.rpc_handlers.get(call.method) if public else None
-                if handler is not None and connection.evidence.is_stranger:
+                if handler is not None and connection.evidence.is_unadmitted:
                     is_allowed = call.method in STRANGER_METHODS
                     handler = partial(_call_as, STRANGER, handler) if is_allowed else None
                 elif handler is not None and connection.has_verified_certificate:

@@ -65,7 +65,7 @@ class Evidence:
     key: MemberKey | None = None
     has_certificate: bool = False
     """Whether the peer port's TLS settings have accepted its certificate."""
-    is_stranger: bool = False
+    is_unadmitted: bool = False
     """Whether that certificate is from the CA of `rusd init`, but its key is not admitted."""
     knows_password: bool = False
     """Whether it has proved an administrator's password."""
@@ -158,7 +158,7 @@ class KeyRing:
         key = evidence.key
         # Safety: a former machine has the CAs' keys and the password's hash, and may listen at a
         # new member's address. Only what the log records tells a member from it.
-        if evidence.is_stranger:
+        if evidence.is_unadmitted:
             return (
                 privilege is Privilege.REPLICATE and key is not None and self._is_current(key, {})
             )

@@ -43,7 +43,7 @@ MAX_TERM_OR_INDEX: Final = (1 << 63) - 1
 CERTIFIED_NON_MEMBER: Final = -1
 """The caller's ID that a public RPC's handler gets for a non-member with a verified certificate."""
 STRANGER: Final = -2
-"""Like `CERTIFIED_NON_MEMBER`, for a caller whose key is not admitted (`Evidence.is_stranger`)."""
+"""Like `CERTIFIED_NON_MEMBER`, for a caller with an unadmitted key (`Evidence.is_unadmitted`)."""
 
 PEER_FRAME_HEADER_BYTES: Final = 5
 _pack_header: Final = Struct(">IB").pack

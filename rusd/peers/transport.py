@@ -501,4 +501,4 @@ class PeerTransport:
 
 def _is_certified(connection: PeerConnection) -> bool:
     evidence = connection.evidence
-    return evidence.has_certificate and not evidence.is_stranger
+    return evidence.has_certificate and not evidence.is_unadmitted

@@ -429,8 +429,8 @@ class SimulatedPeerTransport(CoroutineCalls):
 
     def admits(self, peer: SimulatedPeerTransport) -> bool:
         has_certificate = bool(peer.own_urls) and is_secure(peer.own_urls)
-        is_stranger = bool(self.network.key_status(self.machine, peer.machine).value)
-        evidence = Evidence(peer.keys.own_key, has_certificate, is_stranger=is_stranger)
+        is_unadmitted = bool(self.network.key_status(self.machine, peer.machine).value)
+        evidence = Evidence(peer.keys.own_key, has_certificate, is_unadmitted=is_unadmitted)
         return self.keys.grants(Privilege.REPLICATE, evidence)
 
     def notify_removed(self, member: int) -> None:

@@ -245,7 +245,7 @@ async def test_forged_password_ends_with_a_removal_and_does_not_return(tmp_path)
         await cluster.push(1, 2, "ann", forged)
         assert await cluster.log_in(2, "ann", "forged") == (False, 1)
         assert await cluster.log_in(1, "bob") == (True, 1)
-        await until(lambda: cluster.holders("bob") == [1, 2], "the sharing goes on")
+        await until(lambda: cluster.holders("bob") == [1, 2], "the sharing continues")
 
 
 async def test_digest_of_a_wrong_length_is_rejected_and_disabling_erases_all(tmp_path):
